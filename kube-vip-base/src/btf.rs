@@ -46,34 +46,54 @@ pub struct Record {
     pub data: usize,
 }
 
+impl Record {
+    fn read(types: &[u8], at: usize) -> Option<Self> {
+        let info = word(types, at + 4)?;
+        Some(Self {
+            name: word(types, at)?,
+            kind: info >> 24 & 0x1f,
+            count: (info & 0xffff) as usize,
+            kind_flag: info >> 31 == 1,
+            size_or_type: word(types, at + 8)?,
+            data: at + 12,
+        })
+    }
+
+    fn data_length(&self) -> usize {
+        match self.kind {
+            kind::INT | kind::VAR | kind::DECL_TAG => 4,
+            kind::ARRAY => 12,
+            kind::STRUCT | kind::UNION | kind::DATASEC | kind::ENUM64 => 12 * self.count,
+            kind::ENUM | kind::FUNC_PROTO => 8 * self.count,
+            _ => 0,
+        }
+    }
+}
+
 impl<'a> Btf<'a> {
     /// Returns `None` if the ELF object has no valid BTF.
     pub fn of(object: &'a [u8]) -> Option<Self> {
-        Self::read(content(object, section_header(object)?)?)
+        let header = section_header(object)?;
+        Self::read(content(object, header)?)
     }
 
     pub fn read(section: &'a [u8]) -> Option<Self> {
-        let header = |n: usize| word(section, 4 * n);
+        let header = |index: usize| word(section, 4 * index);
         if header(0)? & 0x00ff_ffff != MAGIC {
             return None;
         }
-        let body = section.get(header(1)? as usize..)?;
-        let part = |at: u32, length: u32| body.get(at as usize..)?.get(..length as usize);
-        let (types, names) = (part(header(2)?, header(3)?)?, part(header(4)?, header(5)?)?);
-        let (mut records, mut at) = (Vec::new(), 0);
+
+        let header_length = header(1)?;
+        let body = section.get(header_length as usize..)?;
+        let types = slice(body, header(2)? as usize, header(3)? as usize)?;
+        let names = slice(body, header(4)? as usize, header(5)? as usize)?;
+
+        let mut records = Vec::new();
+        let mut at = 0;
         while at < types.len() {
-            let (name, info) = (word(types, at)?, word(types, at + 4)?);
-            let (count, kind) = ((info & 0xffff) as usize, info >> 24 & 0x1f);
-            let (kind_flag, size_or_type, data) = (info >> 31 == 1, word(types, at + 8)?, at + 12);
-            records.push(Record { name, kind, count, kind_flag, size_or_type, data });
-            at = data
-                + match kind {
-                    kind::INT | kind::VAR | kind::DECL_TAG => 4,
-                    kind::ARRAY => 12,
-                    kind::STRUCT | kind::UNION | kind::DATASEC | kind::ENUM64 => 12 * count,
-                    kind::ENUM | kind::FUNC_PROTO => 8 * count,
-                    _ => 0,
-                };
+            let record = Record::read(types, at)?;
+            at = record.data + record.data_length();
+            records.push(record);
         }
         Some(Self { types, names, records })
     }
@@ -95,35 +115,61 @@ impl<'a> Btf<'a> {
 
 /// Replaces an object's BTF. The new section is appended, so that nothing else moves.
 pub fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
-    let (header, length) = (section_header(object)?, types.len() as u32);
+    let header = section_header(object)?;
     let mut new = object.to_vec();
     new.resize(object.len().next_multiple_of(8), 0);
+
     let start = new.len();
-    new.extend([MAGIC, 24, 0, length, length, names.len() as u32].map(u32::to_ne_bytes).concat());
+    let types_length = types.len() as u32;
+    let btf_header = [MAGIC, 24, 0, types_length, types_length, names.len() as u32];
+    new.extend(btf_header.map(u32::to_ne_bytes).concat());
     new.extend([types, names].concat());
-    for (field, value) in [(SECTION_OFFSET, start), (SECTION_SIZE, new.len() - start)] {
-        *new.get_mut(header + field..)?.first_chunk_mut()? = (value as u64).to_ne_bytes();
+
+    let size = new.len() - start;
+    for (field, value) in [(SECTION_OFFSET, start), (SECTION_SIZE, size)] {
+        let bytes = new.get_mut(header + field..)?.first_chunk_mut()?;
+        *bytes = (value as u64).to_ne_bytes();
     }
     Some(new)
 }
 
 /// The offset of the header of the `.BTF` section (`Elf64_Ehdr`, elf(5)).
 fn section_header(object: &[u8]) -> Option<usize> {
-    let half = |at| Some(usize::from(u16::from_ne_bytes(*object.get(at..)?.first_chunk()?)));
-    let (first, size) = (long(object, 0x28)?, half(0x3a)?);
-    let header = |n: usize| first.checked_add(n * size).filter(|at| *at < object.len());
-    let names = content(object, header(half(0x3e)?)?)?;
-    let name = |at: usize| terminated(names, word(object, at)?);
-    (1..half(0x3c)?).filter_map(header).find(|at| name(*at) == Some(b".BTF"))
+    let first_header = long(object, 0x28)?;
+    let header_size = half(object, 0x3a)?;
+    let section_count = half(object, 0x3c)?;
+    let names_index = half(object, 0x3e)?;
+
+    let header_at = |index: usize| {
+        first_header.checked_add(index * header_size).filter(|at| *at < object.len())
+    };
+    let names = content(object, header_at(names_index)?)?;
+
+    for header in (1..section_count).filter_map(header_at) {
+        let name = word(object, header).and_then(|at| terminated(names, at));
+        if name == Some(b".BTF") {
+            return Some(header);
+        }
+    }
+    None
 }
 
 fn content(object: &[u8], header: usize) -> Option<&[u8]> {
-    let field = |at| long(object, header + at);
-    object.get(field(SECTION_OFFSET)?..)?.get(..field(SECTION_SIZE)?)
+    let offset = long(object, header + SECTION_OFFSET)?;
+    let size = long(object, header + SECTION_SIZE)?;
+    slice(object, offset, size)
+}
+
+fn slice(bytes: &[u8], at: usize, length: usize) -> Option<&[u8]> {
+    bytes.get(at..)?.get(..length)
 }
 
 fn terminated(names: &[u8], at: u32) -> Option<&[u8]> {
     names.get(at as usize..)?.split(|byte| *byte == 0).next()
+}
+
+fn half(bytes: &[u8], at: usize) -> Option<usize> {
+    Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?).into())
 }
 
 fn word(bytes: &[u8], at: usize) -> Option<u32> {

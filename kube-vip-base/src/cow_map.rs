@@ -76,7 +76,9 @@ impl<K, V> CowMap<K, V> {
 impl<K: Ord, V> CowMap<K, V> {
     pub fn get(&self, key: &K) -> Option<&V> {
         let (page, index) = self.place(key);
-        index.ok().map(|index| &self.pages[page][index].1)
+        let index = index.ok()?;
+        let (_, value) = &self.pages[page][index];
+        Some(value)
     }
 
     pub fn contains_key(&self, key: &K) -> bool {
@@ -94,11 +96,10 @@ impl<K: Ord, V> CowMap<K, V> {
     where
         V: PartialEq,
     {
-        let cursor = |map: &'a Self| Cursor {
-            entries: &[],
-            pages: if self.ptr_eq(later) { &[] } else { &map.pages[..] },
-        };
-        let (mut old, mut new) = (cursor(self), cursor(later));
+        let is_same = self.ptr_eq(later);
+        let mut old = Cursor::new(if is_same { &[] } else { &self.pages[..] });
+        let mut new = Cursor::new(if is_same { &[] } else { &later.pages[..] });
+
         std::iter::from_fn(move || {
             loop {
                 old.skip_common(&mut new);
@@ -108,12 +109,17 @@ impl<K: Ord, V> CowMap<K, V> {
                     (None, Some(_)) => Ordering::Greater,
                     (None, None) => return None,
                 };
-                let old = if order.is_le() { old.next() } else { None };
-                let new = if order.is_ge() { new.next() } else { None };
-                let key = &old.or(new)?.0;
-                let (old, new) = (old.map(|it| &it.1), new.map(|it| &it.1));
-                if old != new {
-                    return Some(Change { key, old, new });
+
+                let old_entry = if order.is_le() { old.next() } else { None };
+                let new_entry = if order.is_ge() { new.next() } else { None };
+                let (key, _) = old_entry.or(new_entry)?;
+                let change = Change {
+                    key,
+                    old: old_entry.map(|(_, value)| value),
+                    new: new_entry.map(|(_, value)| value),
+                };
+                if change.old != change.new {
+                    return Some(change);
                 }
             }
         })
@@ -128,16 +134,19 @@ impl<K: Ord, V> CowMap<K, V> {
             return (self.pages.len() - 1, Err(page.len()));
         }
 
-        let after = self.pages.partition_point(|page| page.first().is_some_and(|it| it.0 <= *key));
+        let after =
+            self.pages.partition_point(|page| page.first().is_some_and(|(first, _)| first <= key));
         let Some(page) = after.checked_sub(1) else { return (0, Err(0)) };
-        (page, self.pages[page].binary_search_by(|it| it.0.cmp(key)))
+        (page, self.pages[page].binary_search_by(|(other, _)| other.cmp(key)))
     }
 }
 
 impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let (page, Ok(index)) = self.place(key) else { return None };
-        Some(&mut Arc::make_mut(&mut Arc::make_mut(&mut self.pages)[page])[index].1)
+        let pages = Arc::make_mut(&mut self.pages);
+        let (_, value) = &mut Arc::make_mut(&mut pages[page])[index];
+        Some(value)
     }
 
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
@@ -147,9 +156,13 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     pub fn insert(&mut self, key: K, value: V) {
         let (number, index) = self.place(&key);
         let pages = Arc::make_mut(&mut self.pages);
-        self.len += usize::from(index.is_err());
+        if index.is_err() {
+            self.len += 1;
+        }
+
         let Some(page) = pages.get_mut(number) else {
-            return pages.push(Arc::new(vec![(key, value)]));
+            pages.push(Arc::new(vec![(key, value)]));
+            return;
         };
         let page = Arc::make_mut(page);
         match index {
@@ -161,6 +174,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
                 page.insert(index, (key, value));
             }
         }
+
         if page.len() == 2 * PAGE_SIZE {
             let second = page.split_off(PAGE_SIZE);
             page.shrink_to_fit();
@@ -170,6 +184,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
 
     pub fn remove(&mut self, key: &K) {
         let (number, Ok(index)) = self.place(key) else { return };
+
         let pages = Arc::make_mut(&mut self.pages);
         let page = Arc::make_mut(&mut pages[number]);
         page.remove(index);
@@ -207,12 +222,21 @@ struct Cursor<'a, K, V> {
 }
 
 impl<'a, K, V> Cursor<'a, K, V> {
+    fn new(pages: &'a [Page<K, V>]) -> Self {
+        Self { entries: &[], pages }
+    }
+
     fn skip_common(&mut self, other: &mut Self) {
-        while let ([], [], [own, own_rest @ ..], [its, its_rest @ ..]) =
-            (self.entries, other.entries, self.pages, other.pages)
-            && Arc::ptr_eq(own, its)
+        if !self.entries.is_empty() || !other.entries.is_empty() {
+            return;
+        }
+
+        while let Some((own_page, own_rest)) = self.pages.split_first()
+            && let Some((other_page, other_rest)) = other.pages.split_first()
+            && Arc::ptr_eq(own_page, other_page)
         {
-            (self.pages, other.pages) = (own_rest, its_rest);
+            self.pages = own_rest;
+            other.pages = other_rest;
         }
     }
 
@@ -232,7 +256,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
 impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<_> = entries.into_iter().collect();
-        entries.sort_by(|one, other| one.0.cmp(&other.0));
+        entries.sort_by(|(one, _), (other, _)| one.cmp(other));
         entries.dedup_by(|next, kept| {
             let is_same = next.0 == kept.0;
             if is_same {
@@ -240,16 +264,23 @@ impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
             }
             is_same
         });
-        let (len, mut entries) = (entries.len(), entries.into_iter());
-        let page =
-            || Some(Vec::from_iter(entries.by_ref().take(PAGE_SIZE))).filter(|it| !it.is_empty());
-        Self { pages: Arc::new(std::iter::from_fn(page).map(Arc::new).collect()), len }
+
+        let len = entries.len();
+        let mut entries = entries.into_iter();
+        let mut pages = Vec::new();
+        for _ in 0..len.div_ceil(PAGE_SIZE) {
+            let page: Vec<_> = entries.by_ref().take(PAGE_SIZE).collect();
+            pages.push(Arc::new(page));
+        }
+        Self { pages: Arc::new(pages), len }
     }
 }
 
 impl<K: Ord + Clone, V: Clone> Extend<(K, V)> for CowMap<K, V> {
     fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
-        entries.into_iter().for_each(|(key, value)| self.insert(key, value));
+        for (key, value) in entries {
+            self.insert(key, value);
+        }
     }
 }
 

@@ -39,7 +39,7 @@ impl<T: Ord> CowSet<T> {
 
     /// The members that another set lacks, in order. Pages that both have in common are skipped.
     pub fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a T> {
-        self.0.changes(&other.0).filter(|it| it.new.is_none()).map(|it| it.key)
+        self.0.changes(&other.0).filter(|change| change.new.is_none()).map(|change| change.key)
     }
 }
 

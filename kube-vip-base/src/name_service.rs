@@ -47,7 +47,10 @@ pub fn group_from_modules(user: &str) -> Option<u32> {
     if !needs_modules(&sources("passwd")) {
         return None;
     }
-    getent("passwd", user).ok()??.split(':').nth(3)?.parse().ok()
+
+    let entry = getent("passwd", user).ok()??;
+    let group = entry.split(':').nth(3)?;
+    group.parse().ok()
 }
 
 /// The sources of a database that the program may use itself, in the host's order.

@@ -75,13 +75,16 @@ impl Symbol {
         if let Some(known) = interner().known.get(text) {
             return Some(*known);
         }
+
         let mut interner = interner_mut();
         let mut quota = interner.quotas.remove(namespace).unwrap_or_default();
         if quota.symbols.len() >= MAX_PER_NAMESPACE && quota.nodes < interner.nodes.len() {
-            quota.symbols.retain(|it| !interner.nodes.contains(it));
+            quota.symbols.retain(|symbol| !interner.nodes.contains(symbol));
             quota.nodes = interner.nodes.len();
         }
-        let symbol = (quota.symbols.len() < MAX_PER_NAMESPACE).then(|| interner.add(text));
+
+        let has_room = quota.symbols.len() < MAX_PER_NAMESPACE;
+        let symbol = has_room.then(|| interner.add(text));
         quota.symbols.extend(symbol);
         interner.quotas.insert(namespace.into(), quota);
         symbol

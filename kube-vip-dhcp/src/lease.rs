@@ -27,9 +27,9 @@ impl Lease {
     /// A lease counts from when it was requested (RFC 2131 §4.4.1). §4.4.5 has the default timers.
     pub(crate) fn new(offer: Offer, requested_at: Duration) -> Self {
         let lifetime = seconds(offer.lifetime).min(MAX_LIFETIME);
-        let before = |time, limit| Some(seconds(time)).filter(|it| !it.is_zero() && *it < limit);
-        let rebind = before(offer.rebind, lifetime).unwrap_or(lifetime * 7 / 8);
-        let renew = before(offer.renew, rebind).unwrap_or(rebind.min(lifetime / 2));
+        let rebind = timer_before(offer.rebind, lifetime).unwrap_or(lifetime * 7 / 8);
+        let renew = timer_before(offer.renew, rebind).unwrap_or(rebind.min(lifetime / 2));
+
         Self {
             address: offer.address,
             server: Some(offer.server),
@@ -43,6 +43,12 @@ impl Lease {
     pub fn unconfirmed(address: IpAddr, expires_at: Duration) -> Self {
         Self { address, server: None, renew_at: expires_at, rebind_at: expires_at, expires_at }
     }
+}
+
+/// A server's timer, if it is set and ends before `limit`.
+fn timer_before(count: u32, limit: Duration) -> Option<Duration> {
+    let timer = seconds(count);
+    (!timer.is_zero() && timer < limit).then_some(timer)
 }
 
 fn seconds(count: u32) -> Duration {

@@ -84,10 +84,10 @@ impl Reply {
     ) -> Result<Option<Self>, Error> {
         let decode = if identity.ipv6 { v6::decode } else { v4::decode };
         match decode(payload, sender, identity)? {
-            Some(Self::Offer(it) | Self::Ack(it)) if !is_assignable(it.address) => {
+            Some(Self::Offer(offer) | Self::Ack(offer)) if !is_assignable(offer.address) => {
                 Err(Error::Malformed("the address is not a usable unicast address"))
             }
-            Some(Self::Ack(it)) if it.lifetime < MIN_LIFETIME => {
+            Some(Self::Ack(offer)) if offer.lifetime < MIN_LIFETIME => {
                 Err(Error::Malformed("the lease time is missing or under 4 s"))
             }
             reply => Ok(reply),

@@ -19,41 +19,58 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
     let address = if let Some(IpAddr::V4(address)) = request.address { address } else { NONE };
     let is_bound = matches!(kind, Kind::Renew | Kind::Rebind | Kind::Release);
     let source = if is_bound { address } else { NONE };
-    let server = request.server.as_ref().and_then(|it| Some((it.ipv4()?, it.next_hop)));
-    let text = |text: &String| Some(text.clone()).filter(|it| !it.is_empty());
+    let server = request.server.as_ref().and_then(|server| Some((server.ipv4()?, server.next_hop)));
 
-    let mut options = vec![DhcpOption::MessageType(match kind {
-        Kind::Discover => MessageType::Discover,
-        Kind::Request | Kind::Renew | Kind::Rebind => MessageType::Request,
-        Kind::Decline => MessageType::Decline,
-        Kind::Release => MessageType::Release,
-    })];
-    // Go kube-vip sends no type byte before the text.
-    options.extend(text(&identity.client_id).map(|id| DhcpOption::ClientIdentifier(id.into())));
-    options.extend((address != source).then_some(DhcpOption::RequestedIpAddress(address)));
-    if kind != Kind::Renew {
-        options.extend(server.map(|(id, _)| DhcpOption::ServerIdentifier(id)));
+    let mut options = vec![DhcpOption::MessageType(message_type(kind))];
+    if !identity.client_id.is_empty() {
+        // Go kube-vip sends no type byte before the text.
+        options.push(DhcpOption::ClientIdentifier(identity.client_id.clone().into()));
     }
+    if address != source {
+        options.push(DhcpOption::RequestedIpAddress(address));
+    }
+    if kind != Kind::Renew
+        && let Some((id, _)) = server
+    {
+        options.push(DhcpOption::ServerIdentifier(id));
+    }
+
     let mut message = Message::new_with_id(transaction, source, NONE, NONE, NONE, &identity.mac);
     if !matches!(kind, Kind::Decline | Kind::Release) {
         let parameters = vec![OptionCode::SubnetMask, OptionCode::Renewal, OptionCode::Rebinding];
         options.push(DhcpOption::ParameterRequestList(parameters));
-        options.extend(text(&identity.hostname).map(DhcpOption::Hostname));
+        if !identity.hostname.is_empty() {
+            options.push(DhcpOption::Hostname(identity.hostname.clone()));
+        }
         message.set_secs(elapsed.as_secs().try_into().unwrap_or(u16::MAX));
         if identity.broadcast {
             message.set_flags(Flags::default().set_broadcast());
         }
     }
-    let mut payload = message.set_opts(options.into_iter().collect()).to_vec().ok()?;
+    message.set_opts(options.into_iter().collect());
+
+    let mut payload = message.to_vec().ok()?;
     payload.resize(payload.len().max(MIN_LENGTH), 0);
-    let (destination, next_hop) =
-        server.filter(|_| is_bound).unwrap_or((Ipv4Addr::BROADCAST, [0xff; 6]));
+
+    let (destination, next_hop) = match server {
+        Some(server) if is_bound => server,
+        _ => (Ipv4Addr::BROADCAST, [0xff; 6]),
+    };
     Some(Datagram {
         next_hop,
         source: (source, 68).into(),
         destination: (destination, 67).into(),
         payload,
     })
+}
+
+fn message_type(kind: Kind) -> MessageType {
+    match kind {
+        Kind::Discover => MessageType::Discover,
+        Kind::Request | Kind::Renew | Kind::Rebind => MessageType::Request,
+        Kind::Decline => MessageType::Decline,
+        Kind::Release => MessageType::Release,
+    }
 }
 
 /// Interprets only the options that matter, so an invalid vendor option costs no lease.
@@ -69,12 +86,16 @@ pub(crate) fn decode(
     {
         return Ok(None);
     }
-    let mut options: Vec<_> = message.opts().collect();
+
     // Options may continue in the fields `file` and `sname` (RFC 2132 §9.3).
+    let mut options: Vec<_> = message.opts().collect();
     let [overload] = find(&options, OptionCode::OptionOverload).unwrap_or([0]);
-    for (_, field) in [(1, 108..236), (2, 44..108)].into_iter().filter(|it| overload & it.0 != 0) {
-        options.extend(DhcpOptionIterator::new(&payload[field]));
+    for (flag, field) in [(1, 108..236), (2, 44..108)] {
+        if overload & flag != 0 {
+            options.extend(DhcpOptionIterator::new(&payload[field]));
+        }
     }
+
     let [kind] = find(&options, OptionCode::MessageType)
         .ok_or(Error::Malformed("it has no message type"))?;
     let id: [u8; 4] = find(&options, OptionCode::ServerIdentifier)
@@ -87,6 +108,7 @@ pub(crate) fn decode(
         renew: time(OptionCode::Renewal),
         rebind: time(OptionCode::Rebinding),
     };
+
     Ok(match MessageType::from(kind) {
         MessageType::Offer => Some(Reply::Offer(offer)),
         MessageType::Ack => Some(Reply::Ack(offer)),
@@ -96,5 +118,6 @@ pub(crate) fn decode(
 }
 
 fn find<const N: usize>(options: &[borrowed::DhcpOption<'_>], code: OptionCode) -> Option<[u8; N]> {
-    options.iter().find(|it| it.code() == code)?.data().try_into().ok()
+    let option = options.iter().find(|option| option.code() == code)?;
+    option.data().try_into().ok()
 }

@@ -32,12 +32,15 @@ fn duid(identity: &Identity) -> Vec<u8> {
 fn fqdn(Identity { hostname, ddns, .. }: &Identity) -> DhcpOption {
     const SERVER_UPDATES: u8 = 1;
     const NO_UPDATES: u8 = 4;
+
     let mut data = vec![if *ddns { SERVER_UPDATES } else { NO_UPDATES }];
     for label in hostname.split_terminator('.') {
         data.push(label.len() as u8);
         data.extend(label.bytes());
     }
-    data.extend(hostname.contains('.').then_some(0));
+    if hostname.contains('.') {
+        data.push(0);
+    }
     DhcpOption::Unknown(UnknownOption::new(OptionCode::ClientFqdn, data))
 }
 
@@ -47,16 +50,23 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
         let address = IAAddr { addr, preferred_life: 0, valid_life: 0, opts: DhcpOptions::new() };
         association.opts.insert(DhcpOption::IAAddr(address));
     }
+
+    let centiseconds = (request.elapsed.as_millis() / 10).try_into().unwrap_or(u16::MAX);
     let mut options = vec![
         DhcpOption::ClientId(duid(identity)),
         DhcpOption::IANA(association),
-        DhcpOption::ElapsedTime((request.elapsed.as_millis() / 10).try_into().unwrap_or(u16::MAX)),
+        DhcpOption::ElapsedTime(centiseconds),
     ];
-    options.extend(request.server.as_ref().map(|it| DhcpOption::ServerId(it.id.clone())));
+    if let Some(server) = &request.server {
+        options.push(DhcpOption::ServerId(server.id.clone()));
+    }
     if !matches!(request.kind, Kind::Decline | Kind::Release) {
         options.push(DhcpOption::ORO(ORO { opts: vec![OptionCode::SolMaxRt] }));
-        options.extend((!identity.hostname.is_empty()).then(|| fqdn(identity)));
+        if !identity.hostname.is_empty() {
+            options.push(fqdn(identity));
+        }
     }
+
     let kind = match request.kind {
         Kind::Discover => MessageType::Solicit,
         Kind::Request => MessageType::Request,
@@ -67,11 +77,13 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
     };
     let [_, transaction @ ..] = request.transaction.to_be_bytes();
     let mut message = Message::new_with_id(kind, transaction);
+    message.set_opts(options.into_iter().collect());
+
     Some(Datagram {
         next_hop: SERVERS_MAC,
         source: (link_local(identity.mac), 546).into(),
         destination: (SERVERS, 547).into(),
-        payload: message.set_opts(options.into_iter().collect()).to_vec().ok()?,
+        payload: message.to_vec().ok()?,
     })
 }
 
@@ -87,27 +99,38 @@ pub(crate) fn decode(
         MessageType::Reply => false,
         _ => return Ok(None),
     };
+
     let client = find(options, OptionCode::ClientId).next();
-    if client.ok_or(Error::Malformed("it has no client identifier"))? != duid(identity) {
+    let client = client.ok_or(Error::Malformed("it has no client identifier"))?;
+    if client != duid(identity) {
         return Ok(None);
     }
+
     let id = find(options, OptionCode::ServerId).find(|id| (1..=MAX_DUID).contains(&id.len()));
     let id = id.ok_or(Error::Malformed("it has no server identifier"))?;
     let server = Server { id: id.into(), next_hop: sender };
-    let ours = find(options, OptionCode::IANA).find_map(|it| association(it, identity.iaid));
+
+    let ours = find(options, OptionCode::IANA).find_map(|value| association(value, identity.iaid));
     let (renew, rebind, inner) = ours.unwrap_or_default();
     let best = find(inner, OptionCode::IAAddr).filter_map(address).max();
-    Ok(Some(match (failure(options).or(failure(inner)), best) {
-        (None, Some((_, lifetime @ 1.., address))) => {
-            let offer = Offer { address, server, lifetime, renew, rebind };
-            if is_offer { Reply::Offer(offer) } else { Reply::Ack(offer) }
-        }
-        (_, Some((_, 0, _))) | (Some(Status::NotOnLink), _) if !is_offer => Reply::Nak(server),
-        (Some(Status::NoBinding), _) => Reply::NoBinding,
-        (status, _) => {
-            return Err(Error::Status(format!("{:?}", status.unwrap_or(Status::NoAddrsAvail))));
-        }
-    }))
+    let status = failure(options).or(failure(inner));
+
+    if status.is_none()
+        && let Some((_, lifetime, address)) = best
+        && lifetime > 0
+    {
+        let offer = Offer { address, server, lifetime, renew, rebind };
+        return Ok(Some(if is_offer { Reply::Offer(offer) } else { Reply::Ack(offer) }));
+    }
+
+    let is_withdrawn = best.is_some_and(|(_, lifetime, _)| lifetime == 0);
+    if !is_offer && (is_withdrawn || status == Some(Status::NotOnLink)) {
+        return Ok(Some(Reply::Nak(server)));
+    }
+    match status.unwrap_or(Status::NoAddrsAvail) {
+        Status::NoBinding => Ok(Some(Reply::NoBinding)),
+        status => Err(Error::Status(format!("{status:?}"))),
+    }
 }
 
 /// The values of the options with a code. dhcproto's typed decoder underflows on short options and recurses without
@@ -115,26 +138,32 @@ pub(crate) fn decode(
 fn find(options: &[u8], code: OptionCode) -> impl Iterator<Item = &[u8]> {
     let mut decoder = Decoder::new(options);
     let all = std::iter::from_fn(move || {
-        let (code, length) = (decoder.read_u16().ok()?, decoder.read_u16().ok()?);
+        let code = decoder.read_u16().ok()?;
+        let length = decoder.read_u16().ok()?;
         Some((code, decoder.read_slice(length.into()).ok()?))
     });
-    all.filter(move |it| it.0 == u16::from(code)).map(|(_, value)| value)
+    all.filter(move |(found, _)| *found == u16::from(code)).map(|(_, value)| value)
 }
 
 /// T1, T2 and the options of an `IA_NA` with this IAID (§21.4).
 fn association(value: &[u8], iaid: u32) -> Option<(u32, u32, &[u8])> {
     let mut decoder = Decoder::new(value.strip_prefix(&iaid.to_be_bytes())?);
-    Some((decoder.read_u32().ok()?, decoder.read_u32().ok()?, value.get(12..)?))
+    let renew = decoder.read_u32().ok()?;
+    let rebind = decoder.read_u32().ok()?;
+    Some((renew, rebind, value.get(12..)?))
 }
 
 /// The preferred lifetime, valid lifetime and address of an IA Address option (§21.6).
 fn address(value: &[u8]) -> Option<(u32, u32, IpAddr)> {
     let mut decoder = Decoder::new(value);
     let address = decoder.read::<16>().ok()?.into();
-    Some((decoder.read_u32().ok()?, decoder.read_u32().ok()?, address)).filter(|it| it.0 <= it.1)
+    let preferred = decoder.read_u32().ok()?;
+    let valid = decoder.read_u32().ok()?;
+    (preferred <= valid).then_some((preferred, valid, address))
 }
 
 fn failure(options: &[u8]) -> Option<Status> {
     let code = find(options, OptionCode::StatusCode).next()?.first_chunk()?;
-    Some(u16::from_be_bytes(*code).into()).filter(|status| *status != Status::Success)
+    let status = Status::from(u16::from_be_bytes(*code));
+    (status != Status::Success).then_some(status)
 }

@@ -27,14 +27,13 @@ impl LeaseName {
     /// A part is empty, or there are more than two.
     pub fn new(name: &str, pod: Option<&str>, configured: &str) -> Result<Self, NameError> {
         let pod = pod.map(str::trim).filter(|namespace| !namespace.is_empty());
-        let (namespace, name_in) = match name.split_once('/') {
-            Some(both) => both,
-            None => (pod.unwrap_or(configured), name),
-        };
-        if namespace.is_empty() || name_in.is_empty() || name_in.contains('/') {
+        let default_namespace = pod.unwrap_or(configured);
+        let (namespace, lease) = name.split_once('/').unwrap_or((default_namespace, name));
+
+        if namespace.is_empty() || lease.is_empty() || lease.contains('/') {
             return Err(NameError(name.to_owned()));
         }
-        Ok(Self { namespace: namespace.to_owned(), name: name_in.to_owned() })
+        Ok(Self { namespace: namespace.to_owned(), name: lease.to_owned() })
     }
 }
 

@@ -23,10 +23,17 @@ pub(crate) fn services(text: &str, location: &Url) -> Result<Vec<Service>, Error
     let document = xml::parse(&text)?;
     let base = location.join(xml::text(document.root(), "URLBase").unwrap_or_default())?;
     let kinds = if location.server.is_ipv4() { &IPV4_SERVICES[..] } else { &IPV6_SERVICES };
-    let find = |kind: &&'static str| {
-        let mut services = document.descendants().filter(|it| it.has_tag_name("service"));
-        let service = services.find(|it| xml::text(*it, "serviceType") == Some(kind))?;
-        Some(base.join(xml::text(service, "controlURL")?).map(|control| Service { kind, control }))
-    };
-    kinds.iter().filter_map(find).collect()
+
+    let mut services = Vec::new();
+    for &kind in kinds {
+        let element = document.descendants().find(|node| {
+            node.has_tag_name("service") && xml::text(*node, "serviceType") == Some(kind)
+        });
+        if let Some(element) = element
+            && let Some(control) = xml::text(element, "controlURL")
+        {
+            services.push(Service { kind, control: base.join(control)? });
+        }
+    }
+    Ok(services)
 }

@@ -23,7 +23,9 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn invalid(reason: impl std::fmt::Display) -> Self {
-        Self::Invalid(reason.to_string().chars().filter(|it| !it.is_control()).take(200).collect())
+        let reason = reason.to_string();
+        let printable = reason.chars().filter(|c| !c.is_control());
+        Self::Invalid(printable.take(200).collect())
     }
 }
 

@@ -9,15 +9,18 @@ use crate::{description, http, soap, ssdp};
 pub fn upnp(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let base = Url { server: ([192, 0, 2, 1], 1900).into(), path: "/".to_owned() };
-    let controls = description::services(&text, &base).into_iter().flatten().map(|it| it.control);
-    assert!(
-        controls
-            .chain(ssdp::location(&text, base.server))
-            .all(|it| it.server.ip() == base.server.ip())
-    );
-    assert!(
-        !matches!(http::reply(bytes, true), Ok(Some((_, body))) if body.chars().count() > bytes.len())
-    );
+
+    let services = description::services(&text, &base).unwrap_or_default();
+    for service in services {
+        assert!(service.control.server.ip() == base.server.ip());
+    }
+    if let Ok(location) = ssdp::location(&text, base.server) {
+        assert!(location.server.ip() == base.server.ip());
+    }
+
+    if let Ok(Some((_, body))) = http::reply(bytes, true) {
+        assert!(body.chars().count() <= bytes.len());
+    }
     if let Err(error) = soap::outputs(StatusCode::OK, &text, "AddPinhole") {
         assert!(!error.to_string().contains('\n'));
     }

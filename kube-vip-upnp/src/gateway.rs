@@ -69,6 +69,7 @@ impl Gateway {
         let mut seen = BTreeSet::new();
         let mut found = Vec::new();
         let mut failure = Error::NoGateway;
+
         for _ in 0..MAX_REPLIES {
             let services = match search.next().await {
                 Some(Ok(url)) if seen.insert(url.server.ip()) => services(client, &url).await,
@@ -76,7 +77,15 @@ impl Gateway {
                 Some(Err(error)) => Err(error),
                 None => break,
             };
-            for service in services.map_err(|error| failure = error).unwrap_or_default() {
+            let services = match services {
+                Ok(services) => services,
+                Err(error) => {
+                    failure = error;
+                    continue;
+                }
+            };
+
+            for service in services {
                 let gateway = Self { client, service };
                 let is_preferred = preferred.is_empty() || preferred.contains(&gateway.address());
                 let is_online =
@@ -84,10 +93,13 @@ impl Gateway {
                 if is_preferred && is_online {
                     return Ok(gateway);
                 }
-                found.push(((!is_preferred, !is_online, gateway.address()), gateway));
+                let rank = (!is_preferred, !is_online, gateway.address());
+                found.push((rank, gateway));
             }
         }
-        found.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, gateway)| gateway).ok_or(failure)
+
+        let (_, best) = found.into_iter().min_by_key(|(rank, _)| *rank).ok_or(failure)?;
+        Ok(best)
     }
 
     /// The gateway's LAN address.
@@ -103,13 +115,10 @@ impl Gateway {
         if self.client.is_ipv6() {
             return Ok(None);
         }
+
         let outputs = self.query("GetExternalIPAddress", &[]).await?.unwrap_or_default();
-        let address =
-            outputs.get("NewExternalIPAddress").and_then(|it| it.parse::<Ipv4Addr>().ok());
-        let is_special = |it: &Ipv4Addr| {
-            it.is_loopback() || it.is_link_local() || !(1..224).contains(&it.octets()[0])
-        };
-        Ok(address.filter(|it| !is_special(it)).map(Into::into))
+        let address = outputs.get("NewExternalIPAddress").and_then(|text| text.parse().ok());
+        Ok(address.filter(|address| !is_special(*address)).map(IpAddr::V4))
     }
 
     /// Forwards a port, or renews that. A zero `lease` lasts as long as the gateway allows.
@@ -147,11 +156,11 @@ impl Gateway {
             ("NewPortMappingDescription", description.to_owned()),
             ("NewLeaseDuration", seconds.to_string()),
         ];
-        self.call("AddPortMapping", &[&mapping_key(port)[..], &arguments].concat()).await?;
-        Ok(Forward {
-            lease: Duration::from_secs(limit(seconds, MAX_MAPPING)),
-            key: mapping_key(port).into(),
-        })
+        let key = mapping_key(port);
+        self.call("AddPortMapping", &[&key[..], &arguments].concat()).await?;
+
+        let lease = Duration::from_secs(limit(seconds, MAX_MAPPING));
+        Ok(Forward { lease, key: key.into() })
     }
 
     /// Adding an existing pinhole renews it and returns its ID, so the ID need not survive a failover.
@@ -170,7 +179,8 @@ impl Gateway {
             ("LeaseTime", seconds.to_string()),
         ];
         let outputs = self.call("AddPinhole", &arguments).await?;
-        let id = outputs.get("UniqueID").and_then(|it| it.parse::<u16>().ok());
+
+        let id = outputs.get("UniqueID").and_then(|text| text.parse::<u16>().ok());
         let id = id.ok_or_else(|| Error::invalid("no UniqueID"))?;
         Ok(Forward { lease: Duration::from_secs(seconds), key: vec![("UniqueID", id.to_string())] })
     }
@@ -183,8 +193,11 @@ impl Gateway {
         if self.client.is_ipv6() {
             return Ok(self.query("GetPinholePackets", &forward.key).await?.is_some());
         }
-        let outputs = self.query("GetSpecificPortMappingEntry", &forward.key).await?;
-        Ok(outputs.is_some_and(|it| it.get("NewInternalClient") == Some(&self.client.to_string())))
+
+        let Some(outputs) = self.query("GetSpecificPortMappingEntry", &forward.key).await? else {
+            return Ok(false);
+        };
+        Ok(outputs.get("NewInternalClient") == Some(&self.client.to_string()))
     }
 
     /// Stops forwarding a port, unless another host has mapped it meanwhile.
@@ -217,14 +230,13 @@ impl Gateway {
     pub async fn close(&self, port: Port) -> Result<(), Error> {
         let result = match self.is_closed(port, self.client).await {
             Ok(true) => Ok(()),
-            _ if self.client.is_ipv6() => {
-                async { self.remove(&self.add_pinhole(port, 10).await?).await }.await
-            }
+            _ if self.client.is_ipv6() => self.close_pinhole(port).await,
             Ok(false) | Err(Error::Fault(_)) => {
                 self.call("DeletePortMapping", &mapping_key(port)).await.map(drop)
             }
             Err(error) => Err(error),
         };
+
         match result {
             Err(Error::Fault(code))
                 if NO_SUCH_MAPPING.contains(&code) || NO_SUCH_PINHOLE.contains(&code) =>
@@ -233,6 +245,12 @@ impl Gateway {
             }
             result => result,
         }
+    }
+
+    /// Only adding a pinhole reveals its ID.
+    async fn close_pinhole(&self, port: Port) -> Result<(), Error> {
+        let forward = self.add_pinhole(port, 10).await?;
+        self.remove(&forward).await
     }
 
     async fn call(&self, action: &str, arguments: &[(&str, String)]) -> Result<Outputs, Error> {
@@ -253,10 +271,16 @@ impl Gateway {
 }
 
 async fn services(client: IpAddr, location: &Url) -> Result<Vec<Service>, Error> {
-    match http::send(client, location, None).await? {
-        (status, text) if status.is_success() => description::services(&text, location),
-        (status, _) => Err(Error::invalid(format!("HTTP status {status}"))),
+    let (status, text) = http::send(client, location, None).await?;
+    if !status.is_success() {
+        return Err(Error::invalid(format!("HTTP status {status}")));
     }
+    description::services(&text, location)
+}
+
+fn is_special(address: Ipv4Addr) -> bool {
+    let [first_octet, ..] = address.octets();
+    address.is_loopback() || address.is_link_local() || !(1..224).contains(&first_octet)
 }
 
 fn mapping_key(port: Port) -> [(&'static str, String); 3] {

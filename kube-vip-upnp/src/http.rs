@@ -27,18 +27,17 @@ pub(crate) struct Url {
 impl Url {
     pub(crate) fn parse(text: &str, mut responder: SocketAddr) -> Result<Self, Error> {
         let uri: Uri = text.parse().map_err(Error::invalid)?;
-        let host = uri.host().and_then(|it| it.trim_matches(['[', ']']).parse::<IpAddr>().ok());
+        let host = uri.host().and_then(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().ok());
         if uri.scheme_str() != Some("http") || host != Some(responder.ip()) {
             return Err(Error::invalid(format!(
                 "{} points to another host: {text}",
                 responder.ip()
             )));
         }
+
         responder.set_port(uri.port_u16().unwrap_or(80));
-        Ok(Self {
-            server: responder,
-            path: uri.path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string),
-        })
+        let path = uri.path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string);
+        Ok(Self { server: responder, path })
     }
 
     /// Resolves a reference (RFC 3986 §5.2).
@@ -46,7 +45,8 @@ impl Url {
         if reference.contains("://") {
             return Self::parse(reference, self.server);
         }
-        let directory = self.path.rsplit_once('/').map_or("", |it| it.0);
+
+        let (directory, _) = self.path.rsplit_once('/').unwrap_or_default();
         let path = if reference.starts_with('/') {
             reference.to_owned()
         } else {
@@ -63,25 +63,35 @@ pub(crate) async fn send(
     soap: Option<(&str, &str)>,
 ) -> Result<(StatusCode, String), Error> {
     let request = request(url, soap)?;
-    let exchange = async {
-        let socket = if source.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.bind((source, 0).into())?;
-        let mut stream = socket.connect(url.server).await?;
-        stream.write_all(request.as_bytes()).await?;
-        let mut bytes = Vec::with_capacity(4096);
-        loop {
-            let is_closed = stream.read_buf(&mut bytes).await? == 0;
-            match reply(&bytes, is_closed)? {
-                _ if bytes.len() > MAX_REPLY => {
-                    return Err(Error::invalid("length limit exceeded"));
-                }
-                Some(reply) => return Ok(reply),
-                None if is_closed => return Err(Error::invalid("it is truncated")),
-                None => {}
-            }
+    let reply = timeout(TIMEOUT, exchange(source, url.server, &request)).await;
+    reply.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+}
+
+async fn exchange(
+    source: IpAddr,
+    server: SocketAddr,
+    request: &str,
+) -> Result<(StatusCode, String), Error> {
+    let socket = if source.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.bind((source, 0).into())?;
+    let mut stream = socket.connect(server).await?;
+    stream.write_all(request.as_bytes()).await?;
+
+    let mut bytes = Vec::with_capacity(4096);
+    loop {
+        let is_closed = stream.read_buf(&mut bytes).await? == 0;
+        let reply = reply(&bytes, is_closed)?;
+
+        if bytes.len() > MAX_REPLY {
+            return Err(Error::invalid("length limit exceeded"));
         }
-    };
-    timeout(TIMEOUT, exchange).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+        if let Some(reply) = reply {
+            return Ok(reply);
+        }
+        if is_closed {
+            return Err(Error::invalid("it is truncated"));
+        }
+    }
 }
 
 fn request(url: &Url, soap: Option<(&str, &str)>) -> Result<String, Error> {
@@ -107,18 +117,21 @@ pub(crate) fn reply(bytes: &[u8], is_closed: bool) -> Result<Option<(StatusCode,
         Partial => return Ok(None),
     };
     let status = StatusCode::from_u16(head.code.unwrap_or(0)).map_err(Error::invalid)?;
-    let header = |name: &str| {
-        let header = head.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
-        Some(String::from_utf8_lossy(header.value))
-    };
-    let body = match (header("Transfer-Encoding"), header("Content-Length")) {
-        (Some(_), _) => join_chunks(rest),
-        (None, Some(length)) => {
-            rest.get(..length.parse().map_err(Error::invalid)?).map(<[u8]>::to_vec)
-        }
-        (None, None) => is_closed.then(|| rest.to_vec()),
+
+    let body = if header(&head, "Transfer-Encoding").is_some() {
+        join_chunks(rest)
+    } else if let Some(length) = header(&head, "Content-Length") {
+        let length: usize = String::from_utf8_lossy(length).parse().map_err(Error::invalid)?;
+        rest.get(..length).map(<[u8]>::to_vec)
+    } else {
+        is_closed.then(|| rest.to_vec())
     };
     Ok(body.map(|body| (status, String::from_utf8_lossy(&body).into_owned())))
+}
+
+fn header<'a>(head: &httparse::Response<'_, 'a>, name: &str) -> Option<&'a [u8]> {
+    let header = head.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
+    Some(header.value)
 }
 
 fn join_chunks(mut rest: &[u8]) -> Option<Vec<u8>> {

@@ -38,8 +38,10 @@ impl Search {
         } else {
             (Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xc), 1900).into()
         };
+
         // `SO_BINDTOIFINDEX`, for either IP version. It also keeps Pods from replying.
         SockRef::from(&socket).bind_device_by_index_v4(index.try_into().ok())?;
+
         for version in [2, 1] {
             let search = format!(
                 "M-SEARCH * HTTP/1.1\r\nHOST: {group}\r\nMAN: \"ssdp:discover\"\r\nMX: 1\r\nST: {DEVICE}:{version}\r\n\r\n"
@@ -52,18 +54,26 @@ impl Search {
     /// The URL of the next description. Replies that have arrived are returned after the deadline too.
     pub(crate) async fn next(&self) -> Option<Result<Url, Error>> {
         let mut buffer = [0; 2048];
-        let (length, responder) =
-            timeout_at(self.deadline, self.socket.recv_from(&mut buffer)).await.ok()?.ok()?;
-        Some(location(&String::from_utf8_lossy(&buffer[..length]), responder))
+        let received = timeout_at(self.deadline, self.socket.recv_from(&mut buffer)).await.ok()?;
+        let (length, responder) = received.ok()?;
+
+        let reply = String::from_utf8_lossy(&buffer[..length]);
+        Some(location(&reply, responder))
     }
 }
 
 pub(crate) fn location(reply: &str, responder: SocketAddr) -> Result<Url, Error> {
-    let header = |name: &str| {
-        let mut headers = reply.lines().filter_map(|line| line.split_once(':'));
-        headers.find(|it| it.0.eq_ignore_ascii_case(name)).map(|it| it.1.trim())
-    };
     // Some devices answer every search.
-    header("ST").filter(|it| it.starts_with(DEVICE)).ok_or(Error::NoGateway)?;
-    Url::parse(header("LOCATION").ok_or_else(|| Error::invalid("no LOCATION header"))?, responder)
+    if !header(reply, "ST").is_some_and(|target| target.starts_with(DEVICE)) {
+        return Err(Error::NoGateway);
+    }
+
+    let location = header(reply, "LOCATION").ok_or_else(|| Error::invalid("no LOCATION header"))?;
+    Url::parse(location, responder)
+}
+
+fn header<'a>(reply: &'a str, name: &str) -> Option<&'a str> {
+    let mut headers = reply.lines().filter_map(|line| line.split_once(':'));
+    let (_, value) = headers.find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+    Some(value.trim())
 }

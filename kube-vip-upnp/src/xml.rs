@@ -20,17 +20,12 @@ fn read(text: &str) -> Result<Document<'_>, roxmltree::Error> {
 }
 
 fn trim(text: &str) -> &str {
-    text.trim_matches(|it: char| it.is_whitespace() || ['\0', '\u{feff}'].contains(&it))
+    text.trim_matches(|c: char| c.is_whitespace() || ['\0', '\u{feff}'].contains(&c))
 }
 
 /// Wraps a document in elements that declare the prefixes that it has not.
 pub(crate) fn declare_prefixes(text: &str) -> String {
-    let text = trim(text);
-    let mut text = text
-        .strip_prefix("<?xml")
-        .and_then(|rest| rest.split_once("?>"))
-        .map_or(text, |(_, rest)| rest)
-        .to_owned();
+    let mut text = strip_declaration(trim(text)).to_owned();
     for _ in 0..MAX_PREFIXES {
         let Err(roxmltree::Error::UnknownNamespace(prefix, _)) = read(&text) else { break };
         text = format!("<declared xmlns:{prefix}='{prefix}'>{text}</declared>");
@@ -38,9 +33,17 @@ pub(crate) fn declare_prefixes(text: &str) -> String {
     text
 }
 
+fn strip_declaration(text: &str) -> &str {
+    match text.strip_prefix("<?xml").and_then(|rest| rest.split_once("?>")) {
+        Some((_, body)) => body,
+        None => text,
+    }
+}
+
 /// The text of the first element with this name below `node`.
 pub(crate) fn text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
-    Some(node.descendants().find(|it| it.has_tag_name(name))?.text()?.trim())
+    let element = node.descendants().find(|element| element.has_tag_name(name))?;
+    element.text().map(str::trim)
 }
 
 pub(crate) fn escape(text: &str) -> String {

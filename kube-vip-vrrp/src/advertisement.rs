@@ -96,17 +96,22 @@ impl Advertisement {
         let (unit, max) = self.version.interval_field();
         let interval = (self.interval.as_millis() / unit.as_millis()).clamp(1, max.into()) as u16;
         let count = u8::try_from(self.addresses.len()).unwrap_or(u8::MAX);
-        let mut packet =
-            vec![(self.version as u8) << 4 | TYPE_ADVERTISEMENT, self.id, self.priority, count];
+        let kind = (self.version as u8) << 4 | TYPE_ADVERTISEMENT;
+
+        let mut packet = vec![kind, self.id, self.priority, count];
         packet.extend(match self.version {
             Version::V2 => [self.password.map_or(AUTH_NONE, |_| AUTH_PASSWORD), interval as u8],
             Version::V3 => interval.to_be_bytes(),
         });
         packet.extend([0, 0]);
-        packet.extend(self.addresses.iter().take(count.into()).flat_map(|it| octets(*it)));
-        if self.version == Version::V2 {
-            packet.extend(self.password.map(|it| it.0).unwrap_or_default());
+
+        for address in self.addresses.iter().take(count.into()) {
+            packet.extend(octets(*address));
         }
+        if self.version == Version::V2 {
+            packet.extend(self.password.map(|Password(bytes)| bytes).unwrap_or_default());
+        }
+
         let sum = checksum(&packet, self.pseudo_header.then_some([source, destination]));
         packet[6..8].copy_from_slice(&sum.to_be_bytes());
         packet
@@ -123,6 +128,7 @@ impl Advertisement {
         };
         let length = usize::from(count) * octets(source).len();
         let (addresses, rest) = rest.split_at_checked(length).ok_or(DecodeError::Truncated)?;
+
         let pseudo_header =
             version == Version::V3 && checksum(packet, Some([source, destination])) == 0;
         if !pseudo_header && (source.is_ipv6() || checksum(packet, None) != 0) {
@@ -131,6 +137,7 @@ impl Advertisement {
         if interval == 0 {
             return Err(DecodeError::Interval);
         }
+
         let password = match (version, high) {
             (Version::V3, _) | (Version::V2, AUTH_NONE) => None,
             (Version::V2, AUTH_PASSWORD) => {
@@ -138,12 +145,22 @@ impl Advertisement {
             }
             (Version::V2, other) => return Err(DecodeError::Authentication(other)),
         };
-        let addresses = match source {
-            IpAddr::V4(_) => addresses.as_chunks::<4>().0.iter().map(|it| (*it).into()).collect(),
-            IpAddr::V6(_) => addresses.as_chunks::<16>().0.iter().map(|it| (*it).into()).collect(),
-        };
-        let interval = version.interval_field().0 * interval.into();
+
+        let addresses = parse_addresses(addresses, source);
+        let (unit, _) = version.interval_field();
+        let interval = unit * interval.into();
         Ok(Self { version, id, priority, interval, addresses, password, pseudo_header })
+    }
+}
+
+/// The addresses have the IP version of `source`.
+fn parse_addresses(bytes: &[u8], source: IpAddr) -> Vec<IpAddr> {
+    if source.is_ipv4() {
+        let (addresses, _) = bytes.as_chunks::<4>();
+        addresses.iter().copied().map(IpAddr::from).collect()
+    } else {
+        let (addresses, _) = bytes.as_chunks::<16>();
+        addresses.iter().copied().map(IpAddr::from).collect()
     }
 }
 
@@ -156,17 +173,22 @@ fn octets(address: IpAddr) -> Vec<u8> {
 
 /// The Internet checksum (RFC 1071); 0 for a packet that includes a correct one.
 fn checksum(packet: &[u8], pseudo_header: Option<[IpAddr; 2]>) -> u16 {
-    let add = |bytes: &[u8]| -> u64 {
-        bytes.iter().zip([8, 0].iter().cycle()).map(|(byte, shift)| u64::from(*byte) << shift).sum()
-    };
-    let mut sum = add(packet);
+    let mut sum = sum_words(packet);
     if let Some(addresses) = pseudo_header {
-        sum += add(&addresses.map(octets).concat()) + u64::from(PROTOCOL) + packet.len() as u64;
+        sum += sum_words(&addresses.map(octets).concat());
+        sum += u64::from(PROTOCOL) + packet.len() as u64;
     }
+
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
     !(sum as u16)
+}
+
+/// Adds up big-endian 16-bit words. An odd byte at the end is padded with zero.
+fn sum_words(bytes: &[u8]) -> u64 {
+    let shifts = [8, 0].iter().cycle();
+    bytes.iter().zip(shifts).map(|(byte, shift)| u64::from(*byte) << shift).sum()
 }
 
 #[cfg(test)]

@@ -24,19 +24,24 @@ pub enum Mismatch {
 
 impl Mismatch {
     pub fn between(own: &Advertisement, other: &Advertisement) -> Option<Self> {
-        let [ours, theirs] = [own, other].map(|it| BTreeSet::from_iter(&it.addresses));
-        let differences = [
-            (!theirs.is_empty() && ours.is_disjoint(&theirs), Self::OtherGroup),
-            (own.password != other.password, Self::Password),
-            (own.version != other.version, Self::Version(other.version as u8)),
-            (
-                own.version == Version::V2 && own.interval != other.interval,
-                Self::Interval(other.interval),
-            ),
-            (ours != theirs, Self::Addresses),
-            (own.pseudo_header != other.pseudo_header, Self::PseudoHeader(other.pseudo_header)),
-        ];
-        differences.into_iter().find_map(|(differs, mismatch)| differs.then_some(mismatch))
+        let ours = BTreeSet::from_iter(&own.addresses);
+        let theirs = BTreeSet::from_iter(&other.addresses);
+
+        if !theirs.is_empty() && ours.is_disjoint(&theirs) {
+            Some(Self::OtherGroup)
+        } else if own.password != other.password {
+            Some(Self::Password)
+        } else if own.version != other.version {
+            Some(Self::Version(other.version as u8))
+        } else if own.version == Version::V2 && own.interval != other.interval {
+            Some(Self::Interval(other.interval))
+        } else if ours != theirs {
+            Some(Self::Addresses)
+        } else if own.pseudo_header != other.pseudo_header {
+            Some(Self::PseudoHeader(other.pseudo_header))
+        } else {
+            None
+        }
     }
 
     /// Whether to discard the advertisement. RFC 3768 §7.1 discards more, which leaves two masters.

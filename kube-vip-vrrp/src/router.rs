@@ -235,7 +235,10 @@ impl Router {
     #[must_use]
     pub fn receive(&mut self, received: Received, now: Duration) -> Option<u8> {
         self.restart_after_pause(now);
-        let (Received { source, priority, interval, mismatched }, own) = (received, self.settings);
+
+        let Received { source, priority, interval, mismatched } = received;
+        let own = self.settings;
+        let sender_wins = mismatched || (priority, source) > (own.priority, own.address);
         let follower = Backup {
             master: Some(source),
             master_down_at: now + own.master_down(3, interval),
@@ -253,16 +256,15 @@ impl Router {
                 let outranks = own.priority > priority && !mismatched;
                 let outranks_since = outranks.then(|| backup.outranks_since.unwrap_or(now));
                 *backup = Backup { outranks_since, ..follower };
+
                 // Preempt only in response to an advertisement: a frozen master could not resign. Never respond to the
                 // first one, which may have been queued for long.
-                let preempts_at = outranks_since? + own.preempt_delay?.max(interval / 2);
+                let delay = own.preempt_delay?.max(interval / 2);
+                let preempts_at = outranks_since? + delay;
                 backup.is_ready = now >= preempts_at;
                 (backup.is_ready && !self.is_held).then(|| self.claim(Some(source), now))
             }
-            Role::Master(_)
-                if priority > 0
-                    && (mismatched || (priority, source) > (own.priority, own.address)) =>
-            {
+            Role::Master(_) if priority > 0 && sender_wins => {
                 self.role = Role::Backup(follower);
                 Some(0)
             }
@@ -301,7 +303,8 @@ impl Router {
     }
 
     fn claim(&mut self, rival: Option<IpAddr>, now: Duration) -> u8 {
-        let (interval, rivals) = (self.settings.interval, Some(rival.into_iter().collect()));
+        let interval = self.settings.interval;
+        let rivals = Some(rival.into_iter().collect());
         self.role = Role::Master(Master { since: now, advertised_at: now, interval, rivals });
         self.settings.priority
     }
@@ -318,11 +321,13 @@ impl Master {
 
     fn answers_at(&self) -> Option<Duration> {
         let is_alone = self.rivals.as_ref()?.is_empty();
-        Some(self.since + if is_alone { contention_window(self.interval) } else { RESIGN_TIMEOUT })
+        let wait = if is_alone { contention_window(self.interval) } else { RESIGN_TIMEOUT };
+        Some(self.since + wait)
     }
 
     fn advertise(&mut self, settings: &Settings, now: Duration) -> u8 {
-        (self.advertised_at, self.interval) = (now, settings.interval);
+        self.advertised_at = now;
+        self.interval = settings.interval;
         settings.priority
     }
 }

@@ -125,10 +125,11 @@ impl Client {
             failures: 0,
             is_forgotten: false,
         };
+
         if let Some(lease) = lease {
             client.bind(lease);
         }
-        if client.lease.as_ref().is_none_or(|it| it.server.is_none()) {
+        if client.lease.as_ref().is_none_or(|lease| lease.server.is_none()) {
             client.begin(State::Selecting, now);
         }
         client
@@ -194,9 +195,13 @@ impl Client {
                 "the DHCP server has lost or withdrawn the lease, and offers another address",
             );
         }
-        (self.state == State::Rebinding
-            || self.state == State::Renewing && self.sent >= TRANSMISSIONS)
-            .then_some("the DHCP server does not answer")
+
+        let is_unanswered = match self.state {
+            State::Renewing => self.sent >= TRANSMISSIONS,
+            State::Rebinding => true,
+            _ => false,
+        };
+        is_unanswered.then_some("the DHCP server does not answer")
     }
 
     /// Whether the client is looking for a server.
@@ -216,12 +221,12 @@ impl Client {
 
     /// When [`expire`](Self::expire) or [`poll`](Self::poll) has work next.
     pub fn due(&self) -> Duration {
-        self.lease.as_ref().map_or(self.next_at, |it| it.expires_at.min(self.next_at))
+        self.lease.as_ref().map_or(self.next_at, |lease| lease.expires_at.min(self.next_at))
     }
 
     /// Drops an expired lease. Unlike [`poll`](Self::poll), this must not be postponed.
     pub fn expire(&mut self, now: Duration) {
-        if let Some(lease) = self.lease.take_if(|it| it.expires_at <= now) {
+        if let Some(lease) = self.lease.take_if(|lease| lease.expires_at <= now) {
             self.error = Some(Error::Expired(lease.address));
             self.begin(State::Selecting, now);
         }
@@ -236,53 +241,70 @@ impl Client {
         if now < self.next_at {
             return None;
         }
+
         if self.sent == 0 {
             self.first_at = now;
         }
         let jitter = Duration::from_millis((self.random() % 250).into());
         let backoff = FIRST_TIMEOUT * (1 << self.sent.min(TRANSMISSIONS)) + jitter;
-        // Half the remaining time (RFC 2131 §4.4.5), with bounds that suit short leases too.
-        let until = |deadline: Duration| {
-            let remaining = deadline.saturating_sub(now);
-            let limit = if self.sent < TRANSMISSIONS { backoff } else { MAX_TIMEOUT };
-            (remaining / 2).clamp(FIRST_TIMEOUT, limit).min(remaining)
-        };
-        let message =
-            |kind, address, server| Transmit::Message(self.request(kind, address, server, now));
-        let (transmit, timeout) = match (self.state.clone(), self.lease.clone()) {
-            (State::Selecting, _) => (message(Kind::Discover, self.options.hint, None), backoff),
-            (State::Requesting(it), _) => {
-                (message(Kind::Request, Some(it.address), Some(it.server)), backoff)
-            }
-            (State::Reclaiming(server), _) => {
-                (message(Kind::Request, self.options.hint, Some(server)), FIRST_TIMEOUT)
-            }
-            (State::Probing(it), _) => (Transmit::Probe(it.address), PROBE_INTERVAL),
-            // A server withholds a declined address for long, so a host that answers every probe must not drain it.
-            (State::Declining(it), _) => (
-                message(Kind::Decline, Some(it.address), it.server),
-                AFTER_DECLINE * (1 << self.failures.min(8)),
-            ),
-            // A server without a record stays silent (RFC 2131 §4.3.2), and some send their reply to a `chaddr` that no
-            // link has. Both can lease the address anew while it is still in use.
-            (state @ (State::Renewing | State::Rebinding), Some(it)) if self.sent % 3 == 2 => {
-                let deadline = if state == State::Renewing { it.rebind_at } else { it.expires_at };
-                (message(Kind::Discover, Some(it.address), None), until(deadline))
-            }
-            (State::Renewing, Some(it)) => {
-                (message(Kind::Renew, Some(it.address), it.server), until(it.rebind_at))
-            }
-            (State::Rebinding, Some(it)) => {
-                (message(Kind::Rebind, Some(it.address), None), until(it.expires_at))
-            }
-            (State::Bound | State::Renewing | State::Rebinding, _) => return None,
-        };
-        (self.sent, self.next_at) = (self.sent + 1, now + timeout);
+        let (transmit, timeout) = self.next_packet(backoff, now)?;
+
+        self.sent += 1;
+        self.next_at = now + timeout;
         Some(transmit)
     }
 
+    /// The packet for the current state, and how long to wait after it.
+    fn next_packet(&self, backoff: Duration, now: Duration) -> Option<(Transmit, Duration)> {
+        let hint = self.options.hint;
+        let (request, timeout) = match self.state.clone() {
+            State::Bound => return None,
+            State::Probing(lease) => return Some((Transmit::Probe(lease.address), PROBE_INTERVAL)),
+            State::Selecting => (self.request(Kind::Discover, hint, None, now), backoff),
+            State::Requesting(Offer { address, server, .. }) => {
+                (self.request(Kind::Request, Some(address), Some(server), now), backoff)
+            }
+            State::Reclaiming(server) => {
+                (self.request(Kind::Request, hint, Some(server), now), FIRST_TIMEOUT)
+            }
+            // A server withholds a declined address for long, so a host that answers every probe must not drain it.
+            State::Declining(lease) => {
+                let request = self.request(Kind::Decline, Some(lease.address), lease.server, now);
+                (request, AFTER_DECLINE * (1 << self.failures.min(8)))
+            }
+            State::Renewing | State::Rebinding => {
+                let lease = self.lease.as_ref()?;
+                (self.extension_request(lease, now), self.extension_timeout(lease, backoff, now))
+            }
+        };
+        Some((Transmit::Message(request), timeout))
+    }
+
+    fn extension_request(&self, lease: &Lease, now: Duration) -> Request {
+        let address = Some(lease.address);
+
+        // A server without a record stays silent (RFC 2131 §4.3.2), and some send their reply to a `chaddr` that no
+        // link has. Both can lease the address anew while it is still in use.
+        if self.sent % 3 == 2 {
+            self.request(Kind::Discover, address, None, now)
+        } else if self.state == State::Renewing {
+            self.request(Kind::Renew, address, lease.server.clone(), now)
+        } else {
+            self.request(Kind::Rebind, address, None, now)
+        }
+    }
+
+    /// Half the remaining time (RFC 2131 §4.4.5), with bounds that suit short leases too.
+    fn extension_timeout(&self, lease: &Lease, backoff: Duration, now: Duration) -> Duration {
+        let deadline =
+            if self.state == State::Renewing { lease.rebind_at } else { lease.expires_at };
+        let remaining = deadline.saturating_sub(now);
+        let limit = if self.sent < TRANSMISSIONS { backoff } else { MAX_TIMEOUT };
+        (remaining / 2).clamp(FIRST_TIMEOUT, limit).min(remaining)
+    }
+
     fn time_out(&mut self, now: Duration) {
-        let is_past_t2 = self.lease.as_ref().is_some_and(|it| it.rebind_at <= now);
+        let is_past_t2 = self.lease.as_ref().is_some_and(|lease| lease.rebind_at <= now);
         match &self.state {
             State::Bound | State::Renewing if is_past_t2 => self.begin(State::Rebinding, now),
             State::Bound => self.begin(State::Renewing, now),
@@ -294,7 +316,8 @@ impl Client {
                 self.error = Some(Error::Timeout);
                 if (1..=self.failures).contains(&self.options.attempts) {
                     self.error = Some(Error::GaveUp(self.options.attempts));
-                    (self.failures, self.next_at) = (0, now + GIVE_UP_FOR);
+                    self.failures = 0;
+                    self.next_at = now + GIVE_UP_FOR;
                 }
             }
             _ => {}
@@ -303,62 +326,86 @@ impl Client {
 
     /// Handles a reply to the current [`transaction`](Self::transaction).
     pub fn receive(&mut self, reply: Reply, now: Duration) {
-        let held = self.lease.as_ref().map(|it| it.address);
-        match (&self.state, reply) {
+        match reply {
+            Reply::Offer(offer) => self.receive_offer(offer, now),
+            Reply::Ack(offer) => self.receive_ack(offer, now),
+            Reply::Nak(server) => self.receive_nak(server, now),
+            Reply::NoBinding if self.is_extending() => self.begin(State::Selecting, now),
+            Reply::NoBinding => {}
+        }
+    }
+
+    fn receive_offer(&mut self, offer: Offer, now: Duration) {
+        let held = self.held_address();
+        let is_held = held == Some(offer.address);
+
+        match self.state {
             // With several servers, the one that knows the held address gets a head start.
-            (State::Selecting, Reply::Offer(offer))
-                if self.sent > 1 || held.is_none_or(|it| it == offer.address) =>
-            {
+            State::Selecting if self.sent > 1 || held.is_none() || is_held => {
                 self.accept(offer, now);
             }
-            (State::Renewing | State::Rebinding, Reply::Offer(offer))
-                if held == Some(offer.address) =>
-            {
-                self.accept(offer, now);
-            }
-            (State::Renewing | State::Rebinding, Reply::Offer(offer)) => {
+            State::Renewing | State::Rebinding if is_held => self.accept(offer, now),
+            State::Renewing | State::Rebinding => {
                 let server = self.lease.as_ref().and_then(|lease| lease.server.as_ref());
                 self.is_forgotten |= server.is_some_and(|server| server.id == offer.server.id);
             }
-            (
-                State::Requesting(Offer { server: asked, .. }) | State::Reclaiming(asked),
-                Reply::Ack(Offer { server, .. }) | Reply::Nak(server),
-            ) if server.id != asked.id => {}
-            (
-                State::Requesting(_) | State::Reclaiming(_) | State::Renewing | State::Rebinding,
-                Reply::Ack(offer),
-            ) => {
-                let lease = Lease::new(offer, self.first_at);
-                if held == Some(lease.address) {
-                    return self.bind(lease);
-                }
-                self.revoke();
-                if self.options.probes {
-                    self.enter(State::Probing(lease), now);
-                } else {
-                    self.bind(lease);
-                }
-            }
-            (State::Requesting(offer), Reply::Nak(_)) => {
+            _ => {}
+        }
+    }
+
+    fn receive_ack(&mut self, offer: Offer, now: Duration) {
+        if !self.has_asked(&offer.server) {
+            return;
+        }
+
+        let lease = Lease::new(offer, self.first_at);
+        if self.held_address() == Some(lease.address) {
+            self.bind(lease);
+            return;
+        }
+
+        self.revoke();
+        if self.options.probes {
+            self.enter(State::Probing(lease), now);
+        } else {
+            self.bind(lease);
+        }
+    }
+
+    fn receive_nak(&mut self, server: Server, now: Duration) {
+        if !self.has_asked(&server) {
+            return;
+        }
+
+        let held = self.held_address();
+        match &self.state {
+            State::Requesting(offer) => {
                 if held == Some(offer.address) {
                     self.revoke();
                 }
-                self.options.hint = self.lease.as_ref().map(|it| it.address);
-                self.restart(now + FIRST_TIMEOUT / 4 * (1 << self.failures.min(6)));
+                self.options.hint = self.held_address();
+                let delay = FIRST_TIMEOUT / 4 * (1 << self.failures.min(6));
+                self.restart(now + delay);
             }
-            (State::Renewing | State::Rebinding, Reply::Nak(server))
-                if held.is_some_and(|it| it.is_ipv4()) =>
-            {
+            State::Renewing | State::Rebinding if held.is_some_and(|held| held.is_ipv4()) => {
                 self.begin(State::Reclaiming(server), now);
             }
-            (State::Renewing | State::Rebinding | State::Reclaiming(_), Reply::Nak(_)) => {
-                self.start_over(now);
-            }
-            (State::Renewing | State::Rebinding, Reply::NoBinding) => {
-                self.begin(State::Selecting, now);
-            }
-            _ => {}
+            _ => self.start_over(now),
         }
+    }
+
+    /// Whether this server may grant or refuse the current request.
+    fn has_asked(&self, server: &Server) -> bool {
+        match &self.state {
+            State::Requesting(offer) => offer.server.id == server.id,
+            State::Reclaiming(asked) => asked.id == server.id,
+            State::Renewing | State::Rebinding => true,
+            _ => false,
+        }
+    }
+
+    fn held_address(&self) -> Option<IpAddr> {
+        self.lease.as_ref().map(|lease| lease.address)
     }
 
     /// Another host uses `address`. Returns whether it is declined for that.
@@ -367,7 +414,8 @@ impl Client {
             && lease.address == address
         {
             self.begin(State::Declining(lease.clone()), now);
-            (self.error, self.options.hint) = (Some(Error::InUse(address)), None);
+            self.error = Some(Error::InUse(address));
+            self.options.hint = None;
             return true;
         }
         false
@@ -380,7 +428,9 @@ impl Client {
             _ => self.lease.take()?,
         };
         self.begin(State::Selecting, Duration::MAX);
-        Some(self.request(Kind::Release, Some(lease.address), Some(lease.server?), self.first_at))
+
+        let server = lease.server?;
+        Some(self.request(Kind::Release, Some(lease.address), Some(server), self.first_at))
     }
 
     fn request(
@@ -404,13 +454,16 @@ impl Client {
 
     fn bind(&mut self, lease: Lease) {
         self.enter(State::Bound, lease.renew_at);
-        self.options = Options { hint: Some(lease.address), attempts: 0, ..self.options };
-        (self.lease, self.failures) = (Some(lease), 0);
+        self.options.hint = Some(lease.address);
+        self.options.attempts = 0;
+        self.lease = Some(lease);
+        self.failures = 0;
     }
 
     fn revoke(&mut self) {
         if let Some(lease) = self.lease.take() {
-            (self.error, self.options.hint) = (Some(Error::Revoked(lease.address)), None);
+            self.error = Some(Error::Revoked(lease.address));
+            self.options.hint = None;
         }
     }
 
@@ -433,7 +486,9 @@ impl Client {
     }
 
     fn enter(&mut self, state: State, at: Duration) {
-        (self.state, self.sent, self.next_at) = (state, 0, at);
+        self.state = state;
+        self.sent = 0;
+        self.next_at = at;
         self.is_forgotten = false;
     }
 

@@ -1,6 +1,6 @@
 //! Creates HTTP clients for etcd.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use kube::config::{AuthInfo, Cluster, Context, KubeConfigOptions, Kubeconfig, NamedAuthInfo};
@@ -20,62 +20,67 @@ pub enum SetupError {
     Client { url: String, source: Box<kube::Error> },
 }
 
+fn path_text(path: &Path) -> String {
+    path.display().to_string()
+}
+
 impl Endpoints {
     /// Creates a client for each endpoint, without connecting. kube's client serves as a generic HTTP client.
     pub async fn clients(&self, connect_timeout: Duration) -> Result<Vec<Client>, SetupError> {
         let mut clients = Vec::new();
         for url in &self.urls {
             let options = KubeConfigOptions::default();
-            let config = Config::from_custom_kubeconfig(self.file(url), &options).await;
+            let config = Config::from_custom_kubeconfig(self.kubeconfig(url), &options).await;
             let mut config = config.map_err(|source| SetupError::Settings {
                 url: url.clone(),
                 source: Box::new(source),
             })?;
             config.default_retry = false;
             config.connect_timeout = Some(connect_timeout);
+
             let client = Client::try_from(config).map_err(|source| SetupError::Client {
                 url: url.clone(),
                 source: Box::new(source),
-            });
-            clients.push(client?);
+            })?;
+            clients.push(client);
         }
         Ok(clients)
     }
 
-    fn file(&self, url: &str) -> Kubeconfig {
+    fn kubeconfig(&self, url: &str) -> Kubeconfig {
         const NAME: &str = "etcd";
-        let text = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
+
         let url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
         let cluster = Cluster {
             server: Some(url),
-            certificate_authority: text(&self.authority),
+            certificate_authority: self.authority.as_deref().map(path_text),
             ..Cluster::default()
         };
         let user = AuthInfo {
-            client_certificate: text(&self.certificate),
-            client_key: text(&self.key),
+            client_certificate: self.certificate.as_deref().map(path_text),
+            client_key: self.key.as_deref().map(path_text),
             ..AuthInfo::default()
         };
         let context =
             Context { cluster: NAME.to_owned(), user: Some(NAME.to_owned()), ..Context::default() };
-        let name = || NAME.to_owned();
+
         Kubeconfig {
             clusters: vec![NamedCluster {
-                name: name(),
+                name: NAME.to_owned(),
                 cluster: Some(cluster),
                 ..NamedCluster::default()
             }],
             auth_infos: vec![NamedAuthInfo {
-                name: name(),
+                name: NAME.to_owned(),
                 auth_info: Some(user),
                 ..NamedAuthInfo::default()
             }],
             contexts: vec![NamedContext {
-                name: name(),
+                name: NAME.to_owned(),
                 context: Some(context),
                 ..NamedContext::default()
             }],
-            current_context: Some(name()),
+            current_context: Some(NAME.to_owned()),
             ..Kubeconfig::default()
         }
     }

@@ -23,12 +23,17 @@ pub const METALLB_RESOURCES: [&str; 6] = [
 
 /// Validates the ConfigMap's named pools. The error starts with a pool's name.
 pub fn check_pools(texts: &BTreeMap<String, String>) -> Result<(), String> {
-    let pools = texts.iter().map(|(name, text)| {
-        Ok((name.as_str(), native::parse(name, text).map_err(|error| format!("{name}: {error}"))?))
-    });
-    let pools = pools.collect::<Result<Vec<_>, String>>()?;
-    conflict(&BTreeMap::new(), &pools)
-        .map_or(Ok(()), |(index, error)| Err(format!("{}: {error}", pools[index].0)))
+    let mut pools = Vec::new();
+    for (name, text) in texts {
+        let pool = native::parse(name, text).map_err(|error| format!("{name}: {error}"))?;
+        pools.push((name.as_str(), pool));
+    }
+
+    if let Some((index, error)) = conflict(&BTreeMap::new(), &pools) {
+        let (name, _) = &pools[index];
+        return Err(format!("{name}: {error}"));
+    }
+    Ok(())
 }
 
 /// Quotes the beginning of a user's text.

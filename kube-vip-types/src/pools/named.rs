@@ -79,7 +79,7 @@ impl NamedPool {
     }
 
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.ranges.iter().any(|range| other.ranges.iter().any(|it| it.overlaps(range)))
+        self.ranges.iter().any(|range| other.ranges.iter().any(|theirs| theirs.overlaps(range)))
     }
 }
 
@@ -102,13 +102,20 @@ pub fn conflict(
     last: &BTreeMap<String, NamedPool>,
     changed: &[(&str, NamedPool)],
 ) -> Option<(usize, String)> {
-    let is_replaced = |name: &str, old: &NamedPool| {
-        changed.iter().any(|(it, new)| *it == name && new.is_metallb == old.is_metallb)
-    };
-    let unchanged = last.iter().map(|(name, pool)| (name.as_str(), pool));
-    let mut others: Vec<_> = unchanged.filter(|(name, pool)| !is_replaced(name, pool)).collect();
+    let mut others = Vec::new();
+    for (name, old) in last {
+        let is_replaced = changed
+            .iter()
+            .any(|(new_name, new)| new_name == name && new.is_metallb == old.is_metallb);
+        if !is_replaced {
+            others.push((name.as_str(), old));
+        }
+    }
+
     for (index, (name, pool)) in changed.iter().enumerate() {
-        match others.iter().find(|(it, other)| it == name || other.overlaps(pool)) {
+        let collision =
+            others.iter().find(|(other_name, other)| other_name == name || other.overlaps(pool));
+        match collision {
             Some((other, _)) if other == name => {
                 return Some((index, "another pool has this name".into()));
             }

@@ -21,32 +21,19 @@ pub fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
     if !(1..=63).contains(&name.len()) || !name.chars().all(is_plain) || name.ends_with('-') {
         return Err("invalid name: expected up to 63 lowercase letters, digits and dashes".into());
     }
-    let mut pool = NamedPool { auto_assign: true, ..NamedPool::default() };
-    let (mut common, mut methods) = (Advertisement::default(), vec![None]);
+
+    let mut draft = Draft {
+        pool: NamedPool { auto_assign: true, ..NamedPool::default() },
+        common: Advertisement::default(),
+        methods: vec![None],
+    };
     for (field, value) in &mapping(text)? {
-        let mut read = || {
-            match field.as_str() {
-                "addresses" => pool.ranges = Pool::read_each(&list(value)?)?,
-                "autoAssign" => pool.auto_assign = boolean(value)?,
-                "priority" => pool.priority = Some(number(value)?),
-                "namespaces" => pool.namespaces = list(value)?.into_iter().collect(),
-                "namespaceSelector" => pool.namespace_selector = selector(value)?,
-                "serviceSelector" => pool.services = selector(value)?,
-                "announce" => methods = announce(&list(value)?)?,
-                "interfaces" => common.interfaces = list(value)?,
-                "routers" => common.routers = list(value)?.into_iter().map(canonical).collect(),
-                "communities" => common.communities = list(value)?.try_into()?,
-                "localPref" => common.local_pref = Some(number(value)?),
-                "nodes" => common.nodes = selector(value)?,
-                "preferredNodes" => common.preferred = vec![(1, selector(value)?)],
-                "failbackSeconds" => common.failback_seconds = Some(number(value)?),
-                "nodeAddressPorts" => pool.node_ports = ports(value)?,
-                _ => return Err(format!("unknown field: expected {FIELDS}")),
-            }
-            Ok(())
-        };
-        read().map_err(|error| format!("{}: {error}", quote(field).trim_matches('"')))?;
+        if let Err(error) = draft.set(field, value) {
+            return Err(format!("{}: {error}", quote(field).trim_matches('"')));
+        }
     }
+
+    let Draft { mut pool, common, mut methods } = draft;
     if pool.ranges.is_empty() {
         return Err("addresses: missing: expected e.g. 10.0.0.10-10.0.0.20".into());
     }
@@ -56,6 +43,7 @@ pub fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
         }
         return Ok(pool);
     }
+
     if methods == [None] {
         methods = implied_methods(&common);
     }
@@ -64,15 +52,51 @@ pub fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
     Ok(pool)
 }
 
+/// A pool whose fields are being read.
+struct Draft {
+    pool: NamedPool,
+    /// What the advertisements of all methods share.
+    common: Advertisement,
+    methods: Vec<Option<Method>>,
+}
+
+impl Draft {
+    fn set(&mut self, field: &str, value: &Value) -> Result<(), String> {
+        let Self { pool, common, methods } = self;
+        match field {
+            "addresses" => pool.ranges = Pool::read_each(&list(value)?)?,
+            "autoAssign" => pool.auto_assign = boolean(value)?,
+            "priority" => pool.priority = Some(number(value)?),
+            "namespaces" => pool.namespaces = list(value)?.into_iter().collect(),
+            "namespaceSelector" => pool.namespace_selector = selector(value)?,
+            "serviceSelector" => pool.services = selector(value)?,
+            "announce" => *methods = announce(&list(value)?)?,
+            "interfaces" => common.interfaces = list(value)?,
+            "routers" => common.routers = list(value)?.into_iter().map(canonical).collect(),
+            "communities" => common.communities = list(value)?.try_into()?,
+            "localPref" => common.local_pref = Some(number(value)?),
+            "nodes" => common.nodes = selector(value)?,
+            "preferredNodes" => common.preferred = vec![(1, selector(value)?)],
+            "failbackSeconds" => common.failback_seconds = Some(number(value)?),
+            "nodeAddressPorts" => pool.node_ports = ports(value)?,
+            _ => return Err(format!("unknown field: expected {FIELDS}")),
+        }
+        Ok(())
+    }
+}
+
 /// Without `announce`, the fields of a method select it.
 fn implied_methods(fields: &Advertisement) -> Vec<Option<Method>> {
     let is_routed = !fields.routers.is_empty()
         || !fields.communities.0.is_empty()
         || fields.local_pref.is_some();
-    match (!fields.interfaces.is_empty(), is_routed) {
+    let has_interfaces = !fields.interfaces.is_empty();
+
+    match (has_interfaces, is_routed) {
         (true, true) => vec![Some(Method::Arp), Some(Method::Bgp)],
         (true, false) => vec![Some(Method::Arp)],
-        (false, _) => vec![is_routed.then_some(Method::Bgp)],
+        (false, true) => vec![Some(Method::Bgp)],
+        (false, false) => vec![None],
     }
 }
 
@@ -80,10 +104,13 @@ fn mapping(text: &str) -> Result<Map<String, Value>, String> {
     if text.len() > MAX_BYTES {
         return Err(format!("longer than {MAX_BYTES} bytes"));
     }
+
     let text = text.trim_start_matches('\u{feff}');
     let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false, };
     match serde_saphyr::from_str_with_options(text, options) {
-        Ok(Value::Object(fields)) => Ok(fields.into_iter().filter(|it| !it.1.is_null()).collect()),
+        Ok(Value::Object(fields)) => {
+            Ok(fields.into_iter().filter(|(_, value)| !value.is_null()).collect())
+        }
         Ok(Value::Null) => Ok(Map::new()),
         Ok(addresses) => Ok(Map::from_iter([("addresses".to_owned(), addresses)])),
         Err(error) => Err(format!("invalid YAML: {}", error.without_snippet())),
@@ -101,8 +128,13 @@ fn scalar(value: &Value) -> Result<String, String> {
 /// A sequence, or words separated by commas or blanks.
 fn list(value: &Value) -> Result<Vec<String>, String> {
     let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-    let text = items.iter().map(scalar).collect::<Result<Vec<_>, _>>()?.join(",");
-    let text = Vec::from_iter(text.split('-').map(str::trim)).join("-");
+    let items: Vec<String> = items.iter().map(scalar).collect::<Result<_, _>>()?;
+    let text = items.join(",");
+
+    // Blanks around the dash of a range separate nothing.
+    let parts: Vec<&str> = text.split('-').map(str::trim).collect();
+    let text = parts.join("-");
+
     let words = text.split(|c: char| c == ',' || c.is_whitespace());
     Ok(words.filter(|word| !word.is_empty()).map(str::to_owned).collect())
 }
@@ -120,9 +152,10 @@ fn number(value: &Value) -> Result<u32, String> {
 pub fn ports(value: &Value) -> Result<BTreeSet<u16>, String> {
     let mut ports = BTreeSet::new();
     for word in list(value)? {
-        let port = word.parse().ok().filter(|port| *port > 0);
-        ports
-            .insert(port.ok_or_else(|| format!("{} is not a port from 1 to 65535", quote(&word)))?);
+        let Some(port) = word.parse().ok().filter(|port| *port > 0) else {
+            return Err(format!("{} is not a port from 1 to 65535", quote(&word)));
+        };
+        ports.insert(port);
     }
 
     if ports.is_empty() {
@@ -132,19 +165,25 @@ pub fn ports(value: &Value) -> Result<BTreeSet<u16>, String> {
 }
 
 fn selector(value: &Value) -> Result<Selector, String> {
-    scalar(value).map_err(|_| "expected a label selector as text, like zone=a".to_owned())?.parse()
+    let Ok(text) = scalar(value) else {
+        return Err("expected a label selector as text, like zone=a".into());
+    };
+    text.parse()
 }
 
 fn announce(words: &[String]) -> Result<Vec<Option<Method>>, String> {
     if matches!(words, [word] if word.eq_ignore_ascii_case("none")) {
         return Ok(Vec::new());
     }
-    let method = |word: &String| match word.to_lowercase().as_str() {
-        "arp" => Ok(Some(Method::Arp)),
-        "bgp" => Ok(Some(Method::Bgp)),
+    words.iter().map(|word| method(word).map(Some)).collect()
+}
+
+fn method(word: &str) -> Result<Method, String> {
+    match word.to_lowercase().as_str() {
+        "arp" => Ok(Method::Arp),
+        "bgp" => Ok(Method::Bgp),
         _ => Err(format!("{} is invalid: expected arp, bgp, [arp, bgp] or none", quote(word))),
-    };
-    words.iter().map(method).collect()
+    }
 }
 
 fn canonical(router: String) -> String {

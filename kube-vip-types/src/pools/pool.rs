@@ -66,14 +66,15 @@ impl Pool {
         let mut ranges =
             words.map(|word| range(word, skips_ends)).collect::<Result<Vec<_>, _>>()?;
         ranges.sort_unstable();
-        let mut apart: Vec<Range> = Vec::new();
+
+        let mut merged: Vec<Range> = Vec::new();
         for (first, last) in ranges {
-            match apart.last_mut() {
+            match merged.last_mut() {
                 Some((_, end)) if first <= *end => *end = last.max(*end),
-                _ => apart.push((first, last)),
+                _ => merged.push((first, last)),
             }
         }
-        Ok(Self { ranges: apart, has_ends: false })
+        Ok(Self { ranges: merged, has_ends: false })
     }
 
     /// Parses the entries of a named pool, which keep their order.
@@ -81,6 +82,7 @@ impl Pool {
         if entries.len() > MAX_ENTRIES {
             return Err(format!("more than {MAX_ENTRIES} entries"));
         }
+
         let mut all: Vec<Self> = Vec::new();
         for entry in entries {
             let (first, last) = range(entry.trim(), false)?;
@@ -88,7 +90,7 @@ impl Pool {
             if first.is_unspecified() {
                 return Err(format!("{first} asks for DHCP, which needs a cidr- key"));
             }
-            if all.iter().any(|it| it.overlaps(&new)) {
+            if all.iter().any(|earlier| earlier.overlaps(&new)) {
                 return Err(format!("{first}-{last} overlaps an earlier entry"));
             }
             all.push(new);
@@ -102,7 +104,9 @@ impl Pool {
     }
 
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.ranges.iter().any(|a| other.ranges.iter().any(|b| a.0 <= b.1 && b.0 <= a.1))
+        self.ranges.iter().any(|(first, last)| {
+            other.ranges.iter().any(|(start, end)| first <= end && start <= last)
+        })
     }
 
     fn of(&self, family: Family) -> impl Iterator<Item = Range> {
@@ -114,19 +118,29 @@ impl Pool {
 
     /// The number of allocatable addresses.
     pub fn size(&self, family: Family) -> u64 {
-        // The allocatable addresses from 1 up to this one.
-        let rank = |address| match (address, self.has_ends) {
-            (IpAddr::V4(it), true) => it.to_bits().into(),
-            (IpAddr::V4(it), false) => {
-                u128::from(it.to_bits() / 256 * 254 + (it.to_bits() % 256).min(254))
+        let mut total: u128 = 0;
+        for (first, last) in self.of(family) {
+            let after_first = self.rank(last).saturating_sub(self.rank(first));
+            total = total.saturating_add(after_first + u128::from(self.contains(first)));
+        }
+        total.try_into().unwrap_or(u64::MAX)
+    }
+
+    /// The number of allocatable addresses from 1 up to this one.
+    fn rank(&self, address: IpAddr) -> u128 {
+        match address {
+            IpAddr::V4(v4) if self.has_ends => v4.to_bits().into(),
+            IpAddr::V6(v6) if self.has_ends => v6.to_bits(),
+            IpAddr::V4(v4) => {
+                let full_networks = v4.to_bits() / 256;
+                let host = v4.to_bits() % 256;
+                u128::from(full_networks * 254 + host.min(254))
             }
-            (IpAddr::V6(it), true) => it.to_bits(),
-            (IpAddr::V6(it), false) => it.to_bits() - (it.to_bits() >> 64),
-        };
-        let sizes = self.of(family).map(|(first, last)| {
-            rank(last).saturating_sub(rank(first)) + u128::from(self.contains(first))
-        });
-        sizes.fold(0, u128::saturating_add).try_into().unwrap_or(u64::MAX)
+            IpAddr::V6(v6) => {
+                let reserved = v6.to_bits() >> 64;
+                v6.to_bits() - reserved
+            }
+        }
     }
 
     /// How many of `addresses` are in this pool.
@@ -160,10 +174,8 @@ impl Pool {
 
     /// `0.0.0.0` or `::`, if the pool leaves that IP version to DHCP.
     pub fn dhcp(&self, family: Family) -> Option<IpAddr> {
-        self.ranges
-            .iter()
-            .map(|it| it.0)
-            .find(|it| it.is_unspecified() && Family::of(*it) == family)
+        let mut starts = self.ranges.iter().map(|(first, _)| *first);
+        starts.find(|first| first.is_unspecified() && Family::of(*first) == family)
     }
 
     /// The allocatable addresses, in ascending order.
@@ -183,26 +195,13 @@ impl Pool {
 
 fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
     let shown: String = word.chars().take(MAX_QUOTED_CHARS).collect();
-    let unreadable = || {
-        format!(
+    let Some((first, last)) = parse_ends(word, skips_ends) else {
+        return Err(format!(
             "invalid entry {shown:?}: expected a CIDR like 10.0.0.0/24 or a range like \
              10.0.0.10-10.0.0.20"
-        )
+        ));
     };
-    let (first, last) = if word.contains('/') {
-        let network: IpNet = word.parse().map_err(|_| unreadable())?;
-        match (network.network(), network.broadcast()) {
-            (IpAddr::V4(first), IpAddr::V4(last)) if skips_ends && network.prefix_len() < 31 => {
-                let inside = [first.to_bits() + 1, last.to_bits() - 1].map(Ipv4Addr::from_bits);
-                (inside[0].into(), inside[1].into())
-            }
-            ends => ends,
-        }
-    } else {
-        let (first, last) = word.split_once('-').unwrap_or((word, word));
-        let read = |end: &str| end.trim().parse::<IpAddr>().map_err(|_| unreadable());
-        (read(first)?, read(last)?)
-    };
+
     if first == last && first.is_unspecified() {
         return Ok((first, last));
     }
@@ -215,6 +214,22 @@ fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
     match [first, last].into_iter().find(|end| is_special(*end)) {
         Some(end) => Err(format!("{shown:?} contains {end}, which is not a valid Service address")),
         None => Ok((first, last)),
+    }
+}
+
+fn parse_ends(word: &str, skips_ends: bool) -> Option<Range> {
+    if !word.contains('/') {
+        let (first, last) = word.split_once('-').unwrap_or((word, word));
+        return Some((first.trim().parse().ok()?, last.trim().parse().ok()?));
+    }
+
+    match word.parse::<IpNet>().ok()? {
+        IpNet::V4(network) if skips_ends && network.prefix_len() < 31 => {
+            let first = Ipv4Addr::from_bits(network.network().to_bits() + 1);
+            let last = Ipv4Addr::from_bits(network.broadcast().to_bits() - 1);
+            Some((first.into(), last.into()))
+        }
+        network => Some((network.network(), network.broadcast())),
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
 use serde::{Deserialize, Serialize};
 
 use super::quote;
@@ -32,17 +32,19 @@ impl Selector {
     }
 
     pub fn matches(&self, labels: &Labels) -> bool {
-        let is_met = |Term { key, values, negated }: &Term| {
-            labels.get(key).is_some_and(|it| values.is_empty() || values.contains(it)) != *negated
-        };
-        self.is_empty() || self.0.iter().any(|terms| terms.iter().all(is_met))
+        self.is_empty() || self.0.iter().any(|terms| terms.iter().all(|term| term.matches(labels)))
     }
 
     /// Matches what any of `all` matches.
     pub fn union<'a>(all: impl IntoIterator<Item = &'a Self>) -> Self {
-        let all: Option<Vec<_>> =
-            all.into_iter().map(|it| (!it.is_empty()).then(|| it.0.clone())).collect();
-        Self(all.unwrap_or_default().concat())
+        let mut alternatives = Vec::new();
+        for selector in all {
+            if selector.is_empty() {
+                return Self::default();
+            }
+            alternatives.extend_from_slice(&selector.0);
+        }
+        Self(alternatives)
     }
 
     /// Matches what both match.
@@ -54,30 +56,29 @@ impl Selector {
         if self.is_empty() || other.is_empty() {
             return Self([&self.0[..], &other.0].concat());
         }
-        Self(self.0.iter().flat_map(|a| other.0.iter().map(|b| [&a[..], b].concat())).collect())
+
+        let mut alternatives = Vec::new();
+        for ours in &self.0 {
+            for theirs in &other.0 {
+                alternatives.push([&ours[..], theirs].concat());
+            }
+        }
+        Self(alternatives)
     }
 
     pub fn from_api(field: &str, all: Vec<LabelSelector>) -> Result<Self, String> {
-        let terms = |selector: LabelSelector| {
-            let equal = selector.match_labels.into_iter().flatten();
-            let equal =
-                equal.map(|(key, it)| Ok(Term { key, values: [it].into(), negated: false }));
-            let expressions = selector.match_expressions.into_iter().flatten().map(|it| {
-                let values: BTreeSet<_> = it.values.into_iter().flatten().collect();
-                match (it.operator.as_str(), values.is_empty()) {
-                    ("In", false) | ("Exists", true) => Ok(false),
-                    ("NotIn", false) | ("DoesNotExist", true) => Ok(true),
-                    (operator, _) => Err(format!(
-                        "{field}: invalid use of {}: expected In or NotIn with values, or Exists or \
-                         DoesNotExist without",
-                        quote(operator)
-                    )),
-                }
-                .map(|negated| Term { key: it.key, values, negated })
-            });
-            equal.chain(expressions).collect()
-        };
-        all.into_iter().map(terms).collect::<Result<_, _>>().map(Self)
+        let mut alternatives = Vec::new();
+        for selector in all {
+            let mut terms = Vec::new();
+            for (key, value) in selector.match_labels.unwrap_or_default() {
+                terms.push(Term { key, values: [value].into(), negated: false });
+            }
+            for expression in selector.match_expressions.unwrap_or_default() {
+                terms.push(Term::from_api(field, expression)?);
+            }
+            alternatives.push(terms);
+        }
+        Ok(Self(alternatives))
     }
 }
 
@@ -88,60 +89,117 @@ impl FromStr for Selector {
         if text.len() > MAX_BYTES {
             return Err(format!("the label selector is longer than {MAX_BYTES} bytes"));
         }
+
         let mut is_in_list = false;
         let words = text.split(|c| {
-            is_in_list = c == '(' || is_in_list && c != ')';
+            match c {
+                '(' => is_in_list = true,
+                ')' => is_in_list = false,
+                _ => {}
+            }
             c == ',' && !is_in_list
         });
-        let terms = words.map(str::trim).filter(|word| !word.is_empty()).map(|word| {
-            Term::parse(word).ok_or_else(|| {
-                format!(
+
+        let mut terms = Vec::new();
+        for word in words.map(str::trim).filter(|word| !word.is_empty()) {
+            let Some(term) = Term::parse(word) else {
+                return Err(format!(
                     "invalid label selector {}: expected key, !key, key=value, key!=value or key in (a,b)",
                     quote(word)
-                )
-            })
-        });
-        let terms: Vec<Term> = terms.collect::<Result<_, _>>()?;
-        Ok(Self(Vec::from_iter((!terms.is_empty()).then_some(terms))))
+                ));
+            };
+            terms.push(term);
+        }
+
+        if terms.is_empty() { Ok(Self::default()) } else { Ok(Self(vec![terms])) }
     }
 }
 
 impl Term {
+    fn from_api(field: &str, expression: LabelSelectorRequirement) -> Result<Self, String> {
+        let values: BTreeSet<_> = expression.values.into_iter().flatten().collect();
+        let negated = match (expression.operator.as_str(), values.is_empty()) {
+            ("In", false) | ("Exists", true) => false,
+            ("NotIn", false) | ("DoesNotExist", true) => true,
+            (operator, _) => {
+                return Err(format!(
+                    "{field}: invalid use of {}: expected In or NotIn with values, or Exists or \
+                     DoesNotExist without",
+                    quote(operator)
+                ));
+            }
+        };
+        Ok(Self { key: expression.key, values, negated })
+    }
+
     fn parse(word: &str) -> Option<Self> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+
         let absent = word.strip_prefix('!').map(str::trim_start);
         let word = absent.unwrap_or(word);
-        let (key, rest) = word.split_at(word.find(|c| !is_plain(c)).unwrap_or(word.len()));
-        let after = |operator| rest.trim().strip_prefix(operator).map(str::trim);
-        let list = |operator| after(operator)?.strip_prefix('(')?.strip_suffix(')');
-        let (values, negated) = if rest.is_empty() {
-            (None, absent.is_some())
-        } else if absent.is_some() {
+        let key_length = word.find(|c| !is_plain(c)).unwrap_or(word.len());
+        let (key, comparison) = word.split_at(key_length);
+        if key.is_empty() {
             return None;
-        } else if let Some(values) = after("!=").or_else(|| list("notin")) {
-            (Some(values), true)
-        } else {
-            (Some(after("==").or_else(|| after("=")).or_else(|| list("in"))?), false)
-        };
-        let values: BTreeSet<String> =
-            values.into_iter().flat_map(|it| it.split(',')).map(|it| it.trim().into()).collect();
-        let is_valid = !key.is_empty() && values.iter().all(|it| it.chars().all(is_plain));
-        is_valid.then(|| Self { key: key.to_owned(), values, negated })
+        }
+
+        let key = key.to_owned();
+        if comparison.is_empty() {
+            return Some(Self { key, values: BTreeSet::new(), negated: absent.is_some() });
+        }
+        if absent.is_some() {
+            return None;
+        }
+
+        let (list, negated) = parse_comparison(comparison.trim())?;
+        let values: BTreeSet<String> = list.split(',').map(|value| value.trim().into()).collect();
+        let is_valid = values.iter().all(|value| value.chars().all(is_plain));
+        is_valid.then_some(Self { key, values, negated })
+    }
+
+    fn matches(&self, labels: &Labels) -> bool {
+        let has_value = labels
+            .get(&self.key)
+            .is_some_and(|value| self.values.is_empty() || self.values.contains(value));
+        has_value != self.negated
+    }
+}
+
+/// The values after an operator, and whether the operator negates.
+fn parse_comparison(text: &str) -> Option<(&str, bool)> {
+    for (operator, negated) in [("!=", true), ("==", false), ("=", false)] {
+        if let Some(values) = text.strip_prefix(operator) {
+            return Some((values, negated));
+        }
+    }
+
+    for (operator, negated) in [("notin", true), ("in", false)] {
+        if let Some(list) = text.strip_prefix(operator) {
+            let values = list.trim().strip_prefix('(')?.strip_suffix(')')?;
+            return Some((values, negated));
+        }
+    }
+    None
+}
+
+fn format_term(Term { key, values, negated }: &Term) -> String {
+    let (sign, operator) = if *negated { ("!", "notin") } else { ("", "in") };
+    let values: Vec<&str> = values.iter().map(String::as_str).collect();
+    match values[..] {
+        [] => format!("{sign}{key}"),
+        [value] => format!("{key}{sign}={value}"),
+        _ => format!("{key} {operator} ({})", values.join(",")),
     }
 }
 
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let term = |Term { key, values, negated }: &Term| {
-            let (sign, word) = if *negated { ("!", "notin") } else { ("", "in") };
-            match &Vec::from_iter(values.iter().map(String::as_str))[..] {
-                [] => format!("{sign}{key}"),
-                [value] => format!("{key}{sign}={value}"),
-                values => format!("{key} {word} ({})", values.join(",")),
-            }
-        };
-        let alternatives = self.0.iter().map(|it| Vec::from_iter(it.iter().map(term)).join(","));
-        f.write_str(&Vec::from_iter(alternatives).join(" or "))
+        let mut alternatives = Vec::new();
+        for terms in &self.0 {
+            let terms: Vec<String> = terms.iter().map(format_term).collect();
+            alternatives.push(terms.join(","));
+        }
+        f.write_str(&alternatives.join(" or "))
     }
 }
 

@@ -79,15 +79,18 @@ impl FromStr for Secret {
         if text.is_empty() {
             return Err(SecretError::Empty);
         }
-        let known = |c: char| c.is_ascii_alphanumeric() || "+/-_=".contains(c);
-        if let Some((at, character)) = text.chars().enumerate().find(|(_, c)| !known(*c)) {
+
+        let is_known = |c: char| c.is_ascii_alphanumeric() || "+/-_=".contains(c);
+        if let Some((at, character)) = text.chars().enumerate().find(|(_, c)| !is_known(*c)) {
             return Err(SecretError::Character { character, place: at + 1 });
         }
+
         let bytes = if text.len() == 2 * LENGTH { hexadecimal(text) } else { base64(text) };
         let bytes = bytes.and_then(|bytes| <[u8; LENGTH]>::try_from(bytes).ok());
         let Some(bytes) = bytes else {
             return Err(SecretError::Length { characters: text.len() });
         };
+
         if bytes.iter().all(|byte| *byte == bytes[0]) {
             return Err(SecretError::Trivial);
         }
@@ -96,9 +99,13 @@ impl FromStr for Secret {
 }
 
 fn hexadecimal(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let pair = |pair: &[u8]| Some((digit(&pair[0])? * 16 + digit(&pair[1])?) as u8);
-    text.as_bytes().chunks_exact(2).map(pair).collect()
+    let mut bytes = Vec::new();
+    for pair in text.as_bytes().chunks_exact(2) {
+        let high = char::from(pair[0]).to_digit(16)?;
+        let low = char::from(pair[1]).to_digit(16)?;
+        bytes.push((high * 16 + low) as u8);
+    }
+    Some(bytes)
 }
 
 fn base64(text: &str) -> Option<Vec<u8>> {

@@ -55,10 +55,12 @@ impl Timing {
     pub fn checked(self) -> Result<Self, TimingError> {
         let refuse = |setting, value, problem| Err(TimingError { setting, value, problem });
         let Self { heartbeat, lease, dead_after, election } = self;
+
         if heartbeat < Duration::from_millis(5) {
             let problem = "is too short and would overload the hosts; use 5 ms or more".to_owned();
             return refuse("heartbeat", heartbeat, problem);
         }
+
         if lease < heartbeat * 3 {
             let problem = format!(
                 "is shorter than three heartbeats of {heartbeat:?}; use {:?} or more, or a \
@@ -72,6 +74,7 @@ impl Timing {
                 "leaves a VIP without an owner for over a minute after a failure; use 60s or less";
             return refuse("lease", lease, problem.to_owned());
         }
+
         if dead_after < heartbeat * 2 {
             let problem = format!(
                 "would declare a host dead after one missed heartbeat; use {:?} or more",
@@ -79,6 +82,7 @@ impl Timing {
             );
             return refuse("deadAfter", dead_after, problem);
         }
+
         if election < Duration::from_millis(10) {
             let problem = "is too short to prevent split votes; use 10 ms or more".to_owned();
             return refuse("election", election, problem);

@@ -50,7 +50,8 @@ impl Service {
 
     /// Whether its addresses are held without a ready Pod. Pods may need egress to become ready.
     pub fn is_served_without_endpoints(&self) -> bool {
-        ["allow-reconcile-without-endpoints", "egress"].iter().any(|it| self.annotations.is_on(it))
+        self.annotations.is_on("allow-reconcile-without-endpoints")
+            || self.annotations.is_on("egress")
     }
 }
 
@@ -71,7 +72,8 @@ impl Families {
     /// The unspecified address of each version.
     pub fn wildcards(self) -> impl Iterator<Item = IpAddr> {
         let ipv4 = self.ipv4.then_some(Ipv4Addr::UNSPECIFIED.into());
-        ipv4.into_iter().chain(self.ipv6.then_some(Ipv6Addr::UNSPECIFIED.into()))
+        let ipv6 = self.ipv6.then_some(Ipv6Addr::UNSPECIFIED.into());
+        ipv4.into_iter().chain(ipv6)
     }
 }
 

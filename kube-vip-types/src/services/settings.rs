@@ -54,7 +54,8 @@ pub(super) const TABLE: &[(&str, Kind)] = &[
 ];
 
 pub(super) const NAMES: [&str; TABLE.len()] = {
-    let (mut names, mut index) = ([""; TABLE.len()], 0);
+    let mut names = [""; TABLE.len()];
+    let mut index = 0;
     while index < names.len() {
         names[index] = TABLE[index].0;
         index += 1;

@@ -34,10 +34,12 @@ impl ErrorEvents {
         let Self { reason, action, .. } = *self;
         let old = std::mem::take(&mut self.due);
         let now = Instant::now();
+
         let mut events = Vec::new();
         for (name, error) in errors {
             let Some(service) = config.services.get(name) else { continue };
             let key = (name.clone(), error.clone());
+
             let mut due = old.get(&key).copied().unwrap_or(Some(now + GRACE));
             if due.take_if(|due| *due <= now).is_some() {
                 warn!(service = %name, reason, "{error}");

@@ -55,10 +55,12 @@ impl Driver for Datapaths {
             let Some(frontend) = change.new else { continue };
 
             let new = self.choose(change.key, frontend);
-            notes.extend(
-                describe_change(old.as_ref(), new.as_ref()).map(|note| (name(frontend), note)),
-            );
-            self.choices.extend(new.map(|choice| (*change.key, choice)));
+            if let Some(note) = describe_change(old.as_ref(), new.as_ref()) {
+                notes.insert(name(frontend), note);
+            }
+            if let Some(choice) = new {
+                self.choices.insert(*change.key, choice);
+            }
         }
 
         self.record_notes(notes);
@@ -110,8 +112,8 @@ fn name(frontend: &Frontend) -> &str {
 
 /// A port that is left to the proxy has an event of its own.
 fn describe_change(old: Option<&Choice>, new: Option<&Choice>) -> Option<String> {
-    let [old_path, new_path] =
-        [old, new].map(|choice| choice.map_or(Path::Fast, |choice| choice.path));
+    let old_path = old.map_or(Path::Fast, |choice| choice.path);
+    let new_path = new.map_or(Path::Fast, |choice| choice.path);
     match (old_path, new_path) {
         (Path::Netfilter, Path::Fast) => Some("uses the fast path again".to_owned()),
         (Path::Fast | Path::Proxy, Path::Netfilter) => {

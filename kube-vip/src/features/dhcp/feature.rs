@@ -1,7 +1,5 @@
 //! Connects DHCP to the agent.
 
-use std::sync::Arc;
-
 use anyhow::Result;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::store::DHCP_STORE;
@@ -28,11 +26,12 @@ impl Feature for Dhcp {
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let Some(cluster) = startup.cluster else { return Ok(None) };
         let Manager { control_plane, services, .. } = cluster.manager;
-        let plane =
-            control_plane.as_ref().filter(|plane| plane.agreement == ElectionBackend::Lease);
-        let lease =
-            plane.map(|plane| &plane.lease).or(services.as_ref().map(|services| &services.lease));
+        let lease = match control_plane {
+            Some(plane) if plane.agreement == ElectionBackend::Lease => Some(&plane.lease),
+            _ => services.as_ref().map(|services| &services.lease),
+        };
         let store = lease.map(|lease| cluster.store(DHCP_STORE, lease)).transpose()?;
+
         let dhcp = Self::start(store, cluster.events());
         cluster.publisher.publish(dhcp.bindings());
         startup.watch(dhcp.interfaces());
@@ -46,28 +45,14 @@ impl Feature for Dhcp {
     }
 
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
-        let config = applied.config;
-        let describe = |(key, client): (&String, &Arc<DhcpClient>)| {
-            let Report { state, lease, error } = self.report(key)?;
-            let interface =
-                client.macvlan.as_ref().map(|it| &it.name).or(client.interface.as_ref());
-            Some(DhcpStatus {
-                services: client.services.iter().map(|(name, _)| name.to_string()).collect(),
-                ip_version: if client.identity.ipv6 { 6 } else { 4 },
-                mac: Mac(client.identity.mac).to_string(),
-                hostname: Some(client.identity.hostname.clone()).filter(|it| !it.is_empty()),
-                interface: interface.unwrap_or(&config.interface).clone(),
-                state: state.to_owned(),
-                address: lease.as_ref().map(|it| it.address).or(client.address),
-                expires_seconds: lease
-                    .as_ref()
-                    .map(|it| it.expires_at.saturating_sub(now()).as_secs()),
-                server: lease.and_then(|it| it.server).map(|it| it.to_string()),
-                error,
-            })
-        };
-        status.dhcp = config.network.dhcp.iter().filter_map(describe).collect();
-        status.dhcp.retain(|client| applied.selects(&client.services));
+        status.dhcp.clear();
+        for (key, client) in &applied.config.network.dhcp {
+            let Some(report) = self.report(key) else { continue };
+            let client = client_status(client, report, &applied.config.interface);
+            if applied.selects(&client.services) {
+                status.dhcp.push(client);
+            }
+        }
         status.dhcp.sort_by(|one, other| one.services.cmp(&other.services));
     }
 
@@ -77,5 +62,28 @@ impl Feature for Dhcp {
 
     fn diagnose(status: &Status) -> Vec<Condition> {
         status.dhcp.iter().filter_map(DhcpStatus::finding).collect()
+    }
+}
+
+fn client_status(client: &DhcpClient, report: Report, default_interface: &str) -> DhcpStatus {
+    let Report { state, lease, error } = report;
+    let lease = lease.as_ref();
+    let identity = &client.identity;
+    let interface = match &client.macvlan {
+        Some(macvlan) => &macvlan.name,
+        None => client.interface.as_deref().unwrap_or(default_interface),
+    };
+
+    DhcpStatus {
+        services: client.services.iter().map(|(name, _)| name.to_string()).collect(),
+        ip_version: if identity.ipv6 { 6 } else { 4 },
+        mac: Mac(identity.mac).to_string(),
+        hostname: (!identity.hostname.is_empty()).then(|| identity.hostname.clone()),
+        interface: interface.to_owned(),
+        state: state.to_owned(),
+        address: lease.map(|lease| lease.address).or(client.address),
+        expires_seconds: lease.map(|lease| lease.expires_at.saturating_sub(now()).as_secs()),
+        server: lease.and_then(|lease| lease.server.as_ref()).map(ToString::to_string),
+        error,
     }
 }

@@ -70,25 +70,21 @@ impl Dhcp {
     /// Starts the task, which stays idle until the first client. Without a `store`, other nodes learn addresses from
     /// DNS.
     pub fn start(store: Option<Store>, events: Events) -> Self {
-        let bindings = watch::Sender::default();
         let inputs = watch::Sender::default();
-        let reports = watch::channel(BTreeMap::new());
-        let (interfaces, mut task) = (watch::channel(BTreeSet::new()), JoinSet::new());
+        let (bindings_sender, bindings) = watch::channel(None);
+        let (reports_sender, reports) = watch::channel(BTreeMap::new());
+        let (interfaces_sender, interfaces) = watch::channel(BTreeSet::new());
+
+        let mut task = JoinSet::new();
         task.spawn(Runner::run(
             inputs.subscribe(),
             store,
             events,
-            bindings.clone(),
-            reports.0,
-            interfaces.0,
+            bindings_sender,
+            reports_sender,
+            interfaces_sender,
         ));
-        Self {
-            inputs,
-            bindings: bindings.subscribe(),
-            reports: reports.1,
-            interfaces: interfaces.1,
-            _task: task,
-        }
+        Self { inputs, bindings, reports, interfaces, _task: task }
     }
 
     /// The recorded leases; `None` until they have been read.
@@ -109,8 +105,9 @@ impl Dhcp {
         owns: impl Fn(&IpAddr) -> bool + Send + Sync + 'static,
     ) {
         if !config.network.dhcp.is_empty() || self.inputs.borrow().is_some() {
-            let (config, plan) = (Arc::clone(config), plan.clone());
-            self.inputs.send_replace(Some(Inputs { config, plan, owns: Arc::new(owns) }));
+            let inputs =
+                Inputs { config: Arc::clone(config), plan: plan.clone(), owns: Arc::new(owns) };
+            self.inputs.send_replace(Some(inputs));
         }
     }
 

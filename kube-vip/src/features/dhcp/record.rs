@@ -38,22 +38,22 @@ impl Record {
         now: Duration,
     ) -> Self {
         let wall = UNIX_EPOCH.elapsed().unwrap_or_default();
-        let timer =
-            |at: Duration| ((wall + at.saturating_sub(now)).as_secs() - wall.as_secs()) as u32;
+        let timers = [lease.renew_at, lease.rebind_at, lease.expires_at].map(|at| {
+            let due = wall + at.saturating_sub(now);
+            (due.as_secs() - wall.as_secs()) as u32
+        });
+
         Self {
             serial,
             namespace: client.namespace().to_owned(),
-            hostname: client.identity.hostname.chars().take_while(|it| *it != '.').collect(),
-            link: client.macvlan.as_ref().map(|it| it.name.clone()).unwrap_or_default(),
+            hostname: client.identity.hostname.chars().take_while(|c| *c != '.').collect(),
+            link: client.macvlan.as_ref().map(|macvlan| macvlan.name.clone()).unwrap_or_default(),
             mac: Mac(client.identity.mac).to_string(),
             iaid,
             address: lease.address,
-            server: lease
-                .server
-                .as_ref()
-                .map(|it| (BASE64_STANDARD.encode(&it.id), Mac(it.next_hop).to_string())),
+            server: lease.server.as_ref().map(encode_server),
             time: wall.as_secs(),
-            timers: [lease.renew_at, lease.rebind_at, lease.expires_at].map(timer),
+            timers,
         }
     }
 
@@ -68,23 +68,18 @@ impl Record {
 
     /// How long ago the lease ended.
     pub(super) fn ended(&self) -> Option<Duration> {
-        self.age().checked_sub(Duration::from_secs(self.timers[2].into()))
+        let [_, _, expiry] = self.timers;
+        self.age().checked_sub(Duration::from_secs(expiry.into()))
     }
 
     /// The lease on this host's clock, even an expired one.
     pub(super) fn lease(&self, now: Duration) -> Lease {
-        let [renew_at, rebind_at, expires_at] =
-            self.timers.map(|it| now + Duration::from_secs(it.into()).saturating_sub(self.age()));
-        let server = |(id, next_hop): &(String, String)| {
-            Some(Server { id: BASE64_STANDARD.decode(id).ok()?, next_hop: Mac::parse(next_hop)?.0 })
-        };
-        Lease {
-            address: self.address,
-            server: self.server.as_ref().and_then(server),
-            renew_at,
-            rebind_at,
-            expires_at,
-        }
+        let [renew_at, rebind_at, expires_at] = self.timers.map(|seconds| {
+            let remaining = Duration::from_secs(seconds.into()).saturating_sub(self.age());
+            now + remaining
+        });
+        let server = self.server.as_ref().and_then(decode_server);
+        Lease { address: self.address, server, renew_at, rebind_at, expires_at }
     }
 
     /// Whether the lease has expired by its timers alone. Its client may have renewed it without being able to say so.
@@ -114,6 +109,16 @@ impl Record {
             link: self.link.clone(),
         }
     }
+}
+
+fn encode_server(server: &Server) -> (String, String) {
+    (BASE64_STANDARD.encode(&server.id), Mac(server.next_hop).to_string())
+}
+
+fn decode_server((id, next_hop): &(String, String)) -> Option<Server> {
+    let id = BASE64_STANDARD.decode(id).ok()?;
+    let Mac(next_hop) = Mac::parse(next_hop)?;
+    Some(Server { id, next_hop })
 }
 
 /// The entry point for fuzzers.

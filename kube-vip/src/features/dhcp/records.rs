@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::record::Record;
+use crate::features::insert_or_remove;
 
 const PREFIX: &str = "dhcp.kube-vip.io/";
 
@@ -44,10 +45,13 @@ pub(super) struct Records {
 
 impl Records {
     pub(super) fn open(store: Option<Store>) -> Self {
-        let (watch, all) = (store.as_ref().map(Store::follow), store.is_none().then(BTreeMap::new));
-        let (pending, (errors, error), mut writer) =
-            (watch::Sender::default(), watch::channel(None), JoinSet::new());
-        let freshness = store.as_ref().map(|it| it.freshness().clone()).unwrap_or_default();
+        let watch = store.as_ref().map(Store::follow);
+        let all = store.is_none().then(BTreeMap::new);
+        let freshness = store.as_ref().map(|store| store.freshness().clone()).unwrap_or_default();
+
+        let pending = watch::Sender::default();
+        let (errors, error) = watch::channel(None);
+        let mut writer = JoinSet::new();
         if let Some(store) = store {
             writer.spawn(write(store, pending.subscribe(), errors));
         }
@@ -71,19 +75,26 @@ impl Records {
     }
 
     pub(super) fn set(&mut self, key: &str, record: Option<Record>) {
-        put(self.all.get_or_insert_default(), key.to_owned(), record.clone());
-        self.pending.send_modify(|it| drop(it.insert(key.to_owned(), record)));
+        insert_or_remove(self.all.get_or_insert_default(), key.to_owned(), record.clone());
+        self.pending.send_modify(|pending| {
+            pending.insert(key.to_owned(), record);
+        });
     }
 
     /// The write error, if the record for `key` has not been stored yet.
     pub(super) fn error(&self, key: &str) -> Option<String> {
-        self.error.borrow().clone().filter(|_| self.pending.borrow().contains_key(key))
+        let error = self.error.borrow().clone()?;
+        self.pending.borrow().contains_key(key).then_some(error)
     }
 
     /// Without a store, drops the outdated records of clients that no longer run on this host.
     pub(super) fn forget_unshared(&mut self, is_running: impl Fn(&str) -> bool) {
-        if let (None, Some(all)) = (&self.watch, &mut self.all) {
-            all.retain(|key, it| is_running(key) || it.age() < DNS_DELAY && it.ended().is_none());
+        if self.watch.is_none()
+            && let Some(all) = &mut self.all
+        {
+            all.retain(|key, record| {
+                is_running(key) || (record.age() < DNS_DELAY && record.ended().is_none())
+            });
         }
     }
 
@@ -92,27 +103,35 @@ impl Records {
         let watch = self.watch.as_mut()?;
         watch.changed().await.ok()?;
         let Some(entries) = &*watch.borrow_and_update() else { return Some(()) };
-        let read = |(key, text): (&String, &String)| {
-            Some((key.strip_prefix(PREFIX)?.to_owned(), Record::parse(text)?))
-        };
-        let all = self.all.insert(entries.iter().flat_map(|it| &it.0).filter_map(read).collect());
+
+        let all = self.all.insert(entries.as_ref().map(parse_records).unwrap_or_default());
         self.pending.send_modify(|pending| {
             pending.retain(|key, change| replaces(change.as_ref(), all.get(key)));
-            pending.iter().for_each(|(key, change)| put(all, key.clone(), change.clone()));
+            for (key, change) in pending {
+                insert_or_remove(all, key.clone(), change.clone());
+            }
         });
         Some(())
     }
 }
 
-fn replaces(change: Option<&Record>, stored: Option<&Record>) -> bool {
-    change.zip(stored).map_or(change != stored, |(new, old)| new.serial > old.serial)
+fn parse_records(entries: &Entries) -> BTreeMap<String, Record> {
+    let mut records = BTreeMap::new();
+    for (key, text) in &entries.0 {
+        if let Some(key) = key.strip_prefix(PREFIX)
+            && let Some(record) = Record::parse(text)
+        {
+            records.insert(key.to_owned(), record);
+        }
+    }
+    records
 }
 
-fn put<T>(map: &mut BTreeMap<String, T>, key: String, value: Option<T>) {
-    match value {
-        Some(value) => map.insert(key, value),
-        None => map.remove(&key),
-    };
+fn replaces(change: Option<&Record>, stored: Option<&Record>) -> bool {
+    match (change, stored) {
+        (Some(new), Some(old)) => new.serial > old.serial,
+        _ => change != stored,
+    }
 }
 
 async fn write(
@@ -125,6 +144,7 @@ async fn write(
         if changes.is_empty() {
             continue;
         }
+
         let error = store.update(|entries| merge(entries, &changes)).await.err();
         let before = errors.send_replace(error.clone());
         if let Some(error) = &error {
@@ -133,18 +153,23 @@ async fn write(
                 warn!(%error, "failed to share this node's DHCP leases with other nodes");
             }
         }
+
         sleep(if error.is_some() { RETRY } else { WRITE_INTERVAL }).await;
     }
 }
 
 fn merge(entries: &mut BTreeMap<String, String>, changes: &Changes) {
     entries.retain(|_, text| {
-        Record::parse(text).and_then(|it| it.ended()).is_none_or(|it| it < KEEP_ENDED)
+        let ended = Record::parse(text).and_then(|record| record.ended());
+        ended.is_none_or(|ago| ago < KEEP_ENDED)
     });
+
     for (key, change) in changes {
         let key = format!("{PREFIX}{key}");
-        if replaces(change.as_ref(), entries.get(&key).and_then(|it| Record::parse(it)).as_ref()) {
-            put(entries, key, change.as_ref().and_then(|it| serde_json::to_string(it).ok()));
+        let stored = entries.get(&key).and_then(|text| Record::parse(text));
+        if replaces(change.as_ref(), stored.as_ref()) {
+            let text = change.as_ref().and_then(|record| serde_json::to_string(record).ok());
+            insert_or_remove(entries, key, text);
         }
     }
 }

@@ -28,26 +28,37 @@ struct Schedule {
 impl Renewals {
     pub(super) fn advance(&mut self, sessions: &mut BTreeMap<String, Session>, now: Duration) {
         let mut links = BTreeMap::<_, Vec<_>>::new();
-        for session in sessions.values_mut().filter(|it| it.address().is_some() || it.is_failing())
-        {
-            links.entry(session.link()).or_default().push(session);
+        for session in sessions.values_mut() {
+            if session.address().is_some() || session.is_failing() {
+                links.entry(session.link()).or_default().push(session);
+            }
         }
         self.0.retain(|link, _| links.contains_key(link));
+
         for (link, mut sessions) in links {
-            let new = || Schedule { next_turn: now + TURN, ..Schedule::default() };
+            let schedule = self.0.entry(link).or_insert_with(|| Schedule::new(now));
             let failing = sessions.iter().filter(|session| session.is_failing()).count();
-            let due = self.0.entry(link).or_insert_with(new).due(sessions.len(), failing, now);
+            let due = schedule.due(sessions.len(), failing, now);
+
             sessions.retain(|session| session.client.can_renew());
             sessions.sort_by_key(|session| session.sent_at);
-            sessions.iter_mut().take(due).for_each(|session| session.client.renew_by(now));
+            for session in sessions.into_iter().take(due) {
+                session.client.renew_by(now);
+            }
         }
     }
 }
 
 impl Schedule {
+    fn new(now: Duration) -> Self {
+        Self { next_turn: now + TURN, ..Self::default() }
+    }
+
     /// The number of clients to renew now.
     fn due(&mut self, clients: usize, failing: usize, now: Duration) -> usize {
-        let was_divided = std::mem::replace(&mut self.is_divided, (1..clients).contains(&failing));
+        let was_divided = self.is_divided;
+        self.is_divided = failing > 0 && failing < clients;
+
         if self.is_divided && !was_divided && self.next_round <= now {
             self.next_round = now + TURN + PAUSE_PER_CLIENT * clients as u32;
             clients

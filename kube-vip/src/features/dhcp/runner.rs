@@ -19,6 +19,7 @@ use super::socket::{self, Listener};
 use super::window::Window;
 use super::{Inputs, Report, now};
 use crate::config::{DhcpBindings, DhcpClient};
+use crate::features::send_if_changed;
 use crate::linux::{PacketSocket, Wire as _, frames};
 
 /// 80 messages per second: switches with DHCP snooping commonly shut a port down above 100.
@@ -54,35 +55,32 @@ impl Runner {
         reports: watch::Sender<BTreeMap<String, Report>>,
         interfaces: watch::Sender<BTreeSet<u32>>,
     ) {
-        let Some(first) = inputs.wait_for(Option::is_some).await.ok().and_then(|it| it.clone())
-        else {
-            return;
-        };
-        let (sessions, failures, releases, sender, listener, next_message) = Default::default();
-        let records = Records::open(store);
+        let first = inputs.wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
+        let Some(first) = first else { return };
+
         let mut runner = Self {
             inputs: first,
-            sessions,
-            records,
+            sessions: BTreeMap::new(),
+            records: Records::open(store),
             renewals: Renewals::default(),
             events,
-            failures,
-            releases,
-            sender,
-            listener,
-            next_message,
+            failures: BTreeMap::new(),
+            releases: VecDeque::new(),
+            sender: None,
+            listener: None,
+            next_message: Duration::ZERO,
         };
-        let (mut buffer, mut publish_at) = (vec![0; 2048], Duration::ZERO);
         runner.assign();
+
+        let mut buffer = vec![0; 2048];
+        let mut publish_at = Duration::ZERO;
         loop {
             let mut due = runner.step(now());
             if now() < publish_at {
                 due = due.min(publish_at);
             } else {
-                let new = runner.bindings();
-                bindings.send_if_modified(|old| std::mem::replace(old, new) != *old);
-                let new = runner.interfaces();
-                interfaces.send_if_modified(|old| std::mem::replace(old, new) != *old);
+                send_if_changed(&bindings, runner.bindings());
+                send_if_changed(&interfaces, runner.interfaces());
                 reports.send_replace(runner.reports());
                 publish_at = now() + PUBLISH_INTERVAL;
             }
@@ -98,6 +96,7 @@ impl Runner {
         buffer: &mut [u8],
     ) {
         while now() < due {
+            let frame = self.listener.as_ref().map(|listener| listener.receive(buffer));
             tokio::select! {
                 () = sleep(due.saturating_sub(now())) => return,
                 Ok(()) = inputs.changed() => {
@@ -107,7 +106,7 @@ impl Runner {
                     return self.assign();
                 }
                 Some(()) = self.records.changed() => return self.assign(),
-                Some(Ok((length, interface))) = OptionFuture::from(self.listener.as_ref().map(|it| it.receive(buffer))) => {
+                Some(Ok((length, interface))) = OptionFuture::from(frame) => {
                     if self.receive(&buffer[..length], interface) {
                         return;
                     }
@@ -119,49 +118,69 @@ impl Runner {
     /// Starts and stops sessions to match the plan and the records.
     fn assign(&mut self) {
         let may_be_outdated = self.records.may_be_outdated();
-        let (clients, attachments) = (&self.inputs.config.network.dhcp, &self.inputs.plan.dhcp);
-        for (key, mut session) in self.sessions.extract_if(.., |key, _| !clients.contains_key(key))
-        {
+        self.release_removed_clients();
+        self.stop_outdated_sessions();
+        self.start_sessions(may_be_outdated);
+        self.report_failures();
+    }
+
+    fn release_removed_clients(&mut self) {
+        let clients = &self.inputs.config.network.dhcp;
+        let removed = self.sessions.extract_if(.., |key, _| !clients.contains_key(key));
+
+        for (key, mut session) in removed {
             self.records.set(&key, None);
-            if let Some(frame) =
-                session.client.release().and_then(|it| session.encode(&Transmit::Message(it)))
+            if let Some(request) = session.client.release()
+                && let Some(frame) = session.encode(&Transmit::Message(request))
             {
                 info!(client = describe(&session.settings), "releasing its DHCP lease");
                 self.releases.push_back((session.attachment.interface, frame));
             }
         }
-        self.sessions.retain(|key, it| {
-            attachments.get(key) == Some(&Ok(it.attachment))
-                && clients[key].identity == it.settings.identity
-                && self.records.get(key).is_none_or(|record| record.serial <= it.serial)
+    }
+
+    fn stop_outdated_sessions(&mut self) {
+        let clients = &self.inputs.config.network.dhcp;
+        let attachments = &self.inputs.plan.dhcp;
+
+        self.sessions.retain(|key, session| {
+            attachments.get(key) == Some(&Ok(session.attachment))
+                && clients[key].identity == session.settings.identity
+                && self.records.get(key).is_none_or(|record| record.serial <= session.serial)
         });
+    }
+
+    /// Also gives the running sessions their new settings.
+    fn start_sessions(&mut self, may_be_outdated: bool) {
+        for (key, client) in &self.inputs.config.network.dhcp {
+            let Some(Ok(attachment)) = self.inputs.plan.dhcp.get(key) else { continue };
+            let session = self.sessions.entry(key.clone()).or_insert_with(|| {
+                let record = self.records.get(key);
+                Session::new(client, *attachment, record, may_be_outdated, &self.inputs, now())
+            });
+            session.settings = Arc::clone(client);
+        }
+    }
+
+    /// Clients with the same MAC address and error share one report.
+    fn report_failures(&mut self) {
+        let clients = &self.inputs.config.network.dhcp;
+        let attachments = &self.inputs.plan.dhcp;
         self.failures.retain(|key, _| matches!(attachments.get(key), Some(Err(_))));
+
         for (key, client) in clients {
-            match attachments.get(key) {
-                Some(Ok(attachment)) => {
-                    let new = || {
-                        Session::new(
-                            client,
-                            *attachment,
-                            self.records.get(key),
-                            may_be_outdated,
-                            &self.inputs,
-                            now(),
-                        )
-                    };
-                    self.sessions.entry(key.clone()).or_insert_with(new).settings =
-                        Arc::clone(client);
-                }
-                Some(Err(error)) if self.failures.get(key) != Some(error) => {
-                    let is_reported =
-                        |other: &String| clients[other].identity.mac == client.identity.mac;
-                    if !self.failures.iter().any(|it| it.1 == error && is_reported(it.0)) {
-                        report(&self.events, client, "DHCPRefused", error);
-                    }
-                    self.failures.insert(key.clone(), error.clone());
-                }
-                _ => {}
+            let Some(Err(error)) = attachments.get(key) else { continue };
+            if self.failures.get(key) == Some(error) {
+                continue;
             }
+
+            let is_reported = self.failures.iter().any(|(other, other_error)| {
+                other_error == error && clients[other].identity.mac == client.identity.mac
+            });
+            if !is_reported {
+                report(&self.events, client, "DHCPRefused", error);
+            }
+            self.failures.insert(key.clone(), error.clone());
         }
     }
 
@@ -169,6 +188,7 @@ impl Runner {
     fn step(&mut self, now: Duration) -> Duration {
         self.renewals.advance(&mut self.sessions, now);
         while self.next_message <= now && self.send_next(now) {}
+
         let mut due = if self.releases.is_empty() { now + MAX_SLEEP } else { self.next_message };
         let window = Window::of(&self.sessions, now);
         for (key, session) in &mut self.sessions {
@@ -176,19 +196,23 @@ impl Runner {
             if let Some((reason, text)) = session.take_event() {
                 report(&self.events, &session.settings, reason, &text);
             }
-            if let Some(record) = session.record(self.records.get(key).is_none(), now) {
+
+            let is_missing = self.records.get(key).is_none();
+            if let Some(record) = session.record(is_missing, now) {
                 self.records.set(key, Some(record));
             }
-            if now < session.client.due()
-                || window.admits(session) && may_send(&self.inputs, session)
-            {
-                due = due.min(session.client.due().max(self.next_message));
+
+            let client_due = session.client.due();
+            if now < client_due || (window.admits(session) && may_send(&self.inputs, session)) {
+                due = due.min(client_due.max(self.next_message));
             }
         }
         self.records.forget_unshared(|key| self.sessions.contains_key(key));
-        let is_busy =
-            |it: &Session| it.client.transaction().is_some() || it.client.due() < now + MAX_SLEEP;
-        if !self.sessions.values().any(is_busy) {
+
+        let needs_listener = self.sessions.values().any(|Session { client, .. }| {
+            client.transaction().is_some() || client.due() < now + MAX_SLEEP
+        });
+        if !needs_listener {
             self.listener = None;
         }
         due
@@ -196,36 +220,44 @@ impl Runner {
 
     /// Returns false if nothing was due.
     fn send_next(&mut self, now: Duration) -> bool {
-        let (interface, frame) = if let Some(release) = self.releases.pop_front() {
+        if let Some((interface, frame)) = self.releases.pop_front() {
             self.next_message = now + MESSAGE_INTERVAL;
-            release
-        } else {
-            let window = Window::of(&self.sessions, now);
-            let due = self.sessions.values_mut().filter(|it| {
-                it.client.due() <= now && window.admits(it) && may_send(&self.inputs, it)
-            });
-            // Exchanges finish before others start, since servers need not reserve what they offer.
-            let Some(session) = due.min_by_key(|it| (it.client.is_selecting(), it.client.due()))
-            else {
-                return false;
-            };
-            let transmit = session.client.poll(now);
-            session.sent_at = Some(now);
-            if let Some(Transmit::Message(_)) = transmit {
-                self.next_message = now + MESSAGE_INTERVAL;
-            }
-            let Some(frame) = transmit.and_then(|it| session.encode(&it)) else { return true };
-            (session.attachment.interface, frame)
-        };
-        self.send(interface, &frame);
+            self.send(interface, &frame);
+            return true;
+        }
+
+        let window = Window::of(&self.sessions, now);
+        let due = self.sessions.values_mut().filter(|session| {
+            session.client.due() <= now && window.admits(session) && may_send(&self.inputs, session)
+        });
+        // Exchanges finish before others start, since servers need not reserve what they offer.
+        let next = due.min_by_key(|session| (session.client.is_selecting(), session.client.due()));
+        let Some(session) = next else { return false };
+
+        let transmit = session.client.poll(now);
+        session.sent_at = Some(now);
+        if let Some(Transmit::Message(_)) = transmit {
+            self.next_message = now + MESSAGE_INTERVAL;
+        }
+
+        if let Some(frame) = transmit.and_then(|transmit| session.encode(&transmit)) {
+            let interface = session.attachment.interface;
+            self.send(interface, &frame);
+        }
         true
     }
 
     fn send(&mut self, interface: u32, frame: &[u8]) {
-        let log = |error: &std::io::Error| warn!(%error, "failed to open a packet socket for DHCP");
-        self.listener = self.listener.take().or_else(|| Listener::open().inspect_err(log).ok());
-        self.sender = self.sender.take().or_else(|| PacketSocket::open().inspect_err(log).ok());
-        if let Some(Err(error)) = self.sender.as_mut().map(|it| it.send(interface, frame)) {
+        if self.listener.is_none() {
+            self.listener = Listener::open().inspect_err(log_open_error).ok();
+        }
+        if self.sender.is_none() {
+            self.sender = PacketSocket::open().inspect_err(log_open_error).ok();
+        }
+
+        if let Some(sender) = &mut self.sender
+            && let Err(error) = sender.send(interface, frame)
+        {
             debug!(interface, %error, "failed to send a DHCP frame");
         }
     }
@@ -233,17 +265,24 @@ impl Runner {
     /// Returns whether a client may have changed state.
     fn receive(&mut self, frame: &[u8], interface: u32) -> bool {
         let Some(frame) = socket::parse(frame) else { return false };
-        let (config, now, mut is_changed, mut answer) = (&self.inputs.config, now(), false, None);
-        for session in self.sessions.values_mut().filter(|it| it.attachment.interface == interface)
-        {
+        let config = &self.inputs.config;
+        let now = now();
+
+        let mut is_changed = false;
+        let mut answer = None;
+        for session in self.sessions.values_mut() {
+            if session.attachment.interface != interface {
+                continue;
+            }
             is_changed |= session.receive(&frame, config, now);
-            if let Some(address) = frame
-                .query
-                .filter(|it| session.answers_for(*it, config) && may_send(&self.inputs, session))
+            if let Some(address) = frame.query
+                && session.answers_for(address, config)
+                && may_send(&self.inputs, session)
             {
                 answer = frames::announcement(session.attachment.mac, address).pop();
             }
         }
+
         if let Some(answer) = answer {
             self.send(interface, &answer);
         }
@@ -253,63 +292,72 @@ impl Runner {
     /// A running session overrides its record, so a step of the wall clock ends no lease on its owner.
     fn bindings(&mut self) -> Option<DhcpBindings> {
         let may_be_outdated = self.records.may_be_outdated();
-        let mut bindings: DhcpBindings = self
-            .records
-            .all()?
-            .iter()
-            .map(|(key, it)| (key.clone(), it.binding(may_be_outdated)))
-            .collect();
-        for (key, binding) in &mut bindings {
-            binding.address = self.sessions.get(key).map_or(binding.address, Session::address);
+
+        let mut bindings = DhcpBindings::new();
+        for (key, record) in self.records.all()? {
+            let mut binding = record.binding(may_be_outdated);
+            if let Some(session) = self.sessions.get(key) {
+                binding.address = session.address();
+            }
+            bindings.insert(key.clone(), binding);
         }
         Some(bindings)
     }
 
     fn interfaces(&self) -> BTreeSet<u32> {
-        let running = self.sessions.values().map(|it| it.attachment.interface);
-        running.chain(self.releases.iter().map(|(interface, _)| *interface)).collect()
+        let running = self.sessions.values().map(|session| session.attachment.interface);
+        let releasing = self.releases.iter().map(|(interface, _)| *interface);
+        running.chain(releasing).collect()
     }
 
     fn reports(&self) -> BTreeMap<String, Report> {
-        let report = |key: &String| match (self.sessions.get(key), self.failures.get(key)) {
-            (Some(Session { client, error, .. }), _) => Report {
-                state: client.state(),
-                lease: client.lease().cloned(),
-                error: error
-                    .as_ref()
-                    .map(ToString::to_string)
-                    .or_else(|| {
-                        client.renewal_failure().map(|cause| {
-                            format!("{cause}; the address is used until its lease expires")
-                        })
-                    })
-                    .or_else(|| self.records.error(key)),
-            },
-            (None, error) => Report {
-                state: if error.is_some() { "failed" } else { "standby" },
-                lease: self
-                    .records
-                    .get(key)
-                    .filter(|it| it.ended().is_none())
-                    .map(|it| it.lease(now())),
-                error: error.cloned(),
-            },
-        };
-        self.inputs.config.network.dhcp.keys().map(|key| (key.clone(), report(key))).collect()
+        let keys = self.inputs.config.network.dhcp.keys();
+        keys.map(|key| (key.clone(), self.client_report(key))).collect()
+    }
+
+    fn client_report(&self, key: &str) -> Report {
+        if let Some(session) = self.sessions.get(key) {
+            return Report {
+                state: session.client.state(),
+                lease: session.client.lease().cloned(),
+                error: session.describe_error().or_else(|| self.records.error(key)),
+            };
+        }
+
+        let error = self.failures.get(key);
+        let record = self.records.get(key).filter(|record| record.ended().is_none());
+        Report {
+            state: if error.is_some() { "failed" } else { "standby" },
+            lease: record.map(|record| record.lease(now())),
+            error: error.cloned(),
+        }
     }
 }
 
 /// The process may have been paused since the last plan, and a frame from a MAC address attracts its traffic.
 fn may_send(inputs: &Inputs, session: &Session) -> bool {
-    let vip = session.settings.address.filter(|it| inputs.config.vips.macvlan(it).is_some());
-    vip.is_none_or(|vip| (inputs.owns)(&vip))
+    match &session.settings.address {
+        Some(vip) if inputs.config.vips.macvlan(vip).is_some() => (inputs.owns)(vip),
+        _ => true,
+    }
+}
+
+fn log_open_error(error: &std::io::Error) {
+    warn!(%error, "failed to open a packet socket for DHCP");
 }
 
 fn report(events: &Events, client: &DhcpClient, reason: &'static str, text: &str) {
     warn!(client = describe(client), "{text}");
-    let services =
-        client.services.iter().cloned().map(|(name, uid)| Subject::Service { name, uid });
-    for about in services.chain(client.services.is_empty().then_some(Subject::Node)) {
+
+    let mut subjects = Vec::new();
+    for (name, uid) in client.services.iter().cloned() {
+        subjects.push(Subject::Service { name, uid });
+    }
+    if subjects.is_empty() {
+        subjects.push(Subject::Node);
+    }
+
+    for about in subjects {
         events.tell(Event { about, warning: true, reason, action: "Lease", note: text.to_owned() });
     }
 }

@@ -37,7 +37,7 @@ pub(super) struct Session {
     pub(super) serial: u32,
     /// The lease as of the last [`record`](Self::record).
     recorded: Option<Lease>,
-    pub(super) error: Option<Error>,
+    error: Option<Error>,
     /// The event reasons that have been reported since the last lease.
     reported: BTreeSet<&'static str>,
     /// Holds the multicast memberships of an IPv6 client.
@@ -53,27 +53,33 @@ impl Session {
         inputs: &Inputs,
         now: Duration,
     ) -> Self {
-        let unconfirmed = settings.address.map(|it| Lease::unconfirmed(it, now + UNCONFIRMED));
-        let lease = record.map(|it| it.resume(may_be_outdated, now)).or(unconfirmed);
-        let (seed, probes) = (RandomState::new().hash_one(now), inputs.config.conflict_detection);
-        let iaid = record.map_or(settings.identity.iaid, |it| it.iaid);
+        let lease = match record {
+            Some(record) => Some(record.resume(may_be_outdated, now)),
+            None => settings.address.map(|address| Lease::unconfirmed(address, now + UNCONFIRMED)),
+        };
+
+        let iaid = record.map_or(settings.identity.iaid, |record| record.iaid);
         let mut other_iaids = Vec::new();
-        if record.is_none() && settings.address.is_some_and(|it| it.is_ipv6()) {
-            let of_nodes = inputs
-                .plan
-                .node_macs
-                .iter()
-                .map(|Mac([_, _, tail @ ..])| u32::from_be_bytes(*tail));
-            other_iaids.extend([iaid, 0].into_iter().chain(of_nodes));
+        if record.is_none() && settings.address.is_some_and(|address| address.is_ipv6()) {
+            other_iaids.extend([iaid, 0]);
+            for Mac([_, _, tail @ ..]) in &inputs.plan.node_macs {
+                other_iaids.push(u32::from_be_bytes(*tail));
+            }
         }
-        let options = Options { hint: settings.hint, attempts: settings.attempts, probes, seed };
+
+        let options = Options {
+            hint: settings.hint,
+            attempts: settings.attempts,
+            probes: inputs.config.conflict_detection,
+            seed: RandomState::new().hash_one(now),
+        };
         let mut session = Self {
             settings: Arc::clone(settings),
             attachment,
             iaid,
             other_iaids,
             client: Client::new(options, lease.clone(), now),
-            serial: record.map_or(0, |it| it.serial),
+            serial: record.map_or(0, |record| record.serial),
             recorded: lease,
             sent_at: None,
             error: None,
@@ -85,7 +91,7 @@ impl Session {
     }
 
     pub(super) fn address(&self) -> Option<IpAddr> {
-        self.client.lease().map(|it| it.address)
+        self.client.lease().map(|lease| lease.address)
     }
 
     /// Its interface and IP version.
@@ -96,6 +102,14 @@ impl Session {
     /// Whether its last renewal was refused or ignored.
     pub(super) fn is_failing(&self) -> bool {
         self.client.is_unconfirmed() || matches!(self.error, Some(Error::Revoked(_)))
+    }
+
+    pub(super) fn describe_error(&self) -> Option<String> {
+        if let Some(error) = &self.error {
+            return Some(error.to_string());
+        }
+        let cause = self.client.renewal_failure()?;
+        Some(format!("{cause}; the address is used until its lease expires"))
     }
 
     fn identity(&self) -> Identity {
@@ -109,58 +123,60 @@ impl Session {
         };
         let Datagram { next_hop, source, destination, payload } =
             request.encode(&self.identity())?;
-        let packet = frames::ip(
-            source.ip(),
-            destination.ip(),
-            frames::UDP,
-            64,
-            &frames::udp(source, destination, &payload),
-        );
+
+        let datagram = frames::udp(source, destination, &payload);
+        let packet = frames::ip(source.ip(), destination.ip(), frames::UDP, 64, &datagram);
         Some(frames::ethernet(self.attachment.mac, Mac(next_hop), source.is_ipv4(), &packet))
     }
 
     /// Returns whether the client may have changed state.
     pub(super) fn receive(&mut self, frame: &Frame<'_>, config: &Config, now: Duration) -> bool {
-        if let Some((address, _)) = frame.claim.filter(|it| it.1 != self.attachment.mac) {
+        if let Some((address, mac)) = frame.claim
+            && mac != self.attachment.mac
+        {
             return self.client.conflict(address, now);
         }
-        let identity = &self.settings.identity;
-        let Some((payload, sender, ipv6)) = frame.reply.filter(|it| it.2 == identity.ipv6) else {
-            return false;
-        };
-        if transaction_id(payload, ipv6).is_none_or(|it| Some(it) != self.client.transaction()) {
+
+        let Some((payload, Mac(sender), ipv6)) = frame.reply else { return false };
+        let Some(transaction) = self.client.transaction() else { return false };
+        if ipv6 != self.settings.identity.ipv6 || transaction_id(payload, ipv6) != Some(transaction)
+        {
             return false;
         }
-        let reply = Reply::decode(payload, sender.0, &self.identity());
-        if matches!(&reply, Ok(Some(Reply::Offer(it))) if Some(it.address) != self.address())
+
+        match Reply::decode(payload, sender, &self.identity()) {
+            Ok(Some(reply)) => self.handle_reply(reply, config, now),
+            Ok(None) => return false,
+            Err(error) => self.client.set_error(error),
+        }
+        true
+    }
+
+    fn handle_reply(&mut self, reply: Reply, config: &Config, now: Duration) {
+        if let Reply::Offer(offer) = &reply
+            && Some(offer.address) != self.address()
             && self.client.is_selecting()
             && let Some(iaid) = self.other_iaids.pop()
         {
             self.iaid = iaid;
             self.client.search(now);
-            return true;
+            return;
         }
-        match reply {
-            Ok(Some(reply)) => {
-                // This host does not answer its own probes, and a VIP may have no owner at the moment.
-                let is_taken = |address: &IpAddr| {
-                    config.peers().any(|peer| peer.addresses.contains(address))
-                        || config.vips.contains(address) && self.settings.address != Some(*address)
-                };
-                let taken = if let Reply::Ack(it) = &reply {
-                    Some(it.address).filter(is_taken)
-                } else {
-                    None
-                };
-                self.client.receive(reply, now);
-                if let Some(address) = taken {
-                    self.client.conflict(address, now);
-                }
-            }
-            Ok(None) => return false,
-            Err(error) => self.client.set_error(error),
+
+        let taken = match &reply {
+            Reply::Ack(offer) if self.is_taken(offer.address, config) => Some(offer.address),
+            _ => None,
+        };
+        self.client.receive(reply, now);
+        if let Some(address) = taken {
+            self.client.conflict(address, now);
         }
-        true
+    }
+
+    /// This host does not answer its own probes, and a VIP may have no owner at the moment.
+    fn is_taken(&self, address: IpAddr, config: &Config) -> bool {
+        let is_of_host = config.peers().any(|peer| peer.addresses.contains(&address));
+        is_of_host || (config.vips.contains(&address) && self.settings.address != Some(address))
     }
 
     /// Whether this session must answer ARP or neighbour discovery, so that the server's reply can be delivered.
@@ -176,23 +192,23 @@ impl Session {
     /// A new record if the lease has changed, or if its record `is_missing`.
     pub(super) fn record(&mut self, is_missing: bool, now: Duration) -> Option<Record> {
         let lease = self.client.lease();
-        let server = lease.and_then(|it| it.server.as_ref());
+        let server = lease.and_then(|lease| lease.server.as_ref());
         if lease == self.recorded.as_ref() && !(is_missing && server.is_some()) {
             return None;
         }
-        let before = std::mem::replace(&mut self.recorded, lease.cloned()).map(|it| it.address);
+
+        let before = self.recorded.as_ref().map(|lease| lease.address);
+        self.recorded = lease.cloned();
         self.other_iaids.clear();
         self.serial = self.serial.saturating_add(1);
+
         let (Some(lease), Some(server)) = (lease.cloned(), server) else {
-            return Some(Record::new(
-                &self.settings,
-                self.iaid,
-                &Lease::unconfirmed(before?, now),
-                self.serial,
-                now,
-            ));
+            let ended = Lease::unconfirmed(before?, now);
+            return Some(Record::new(&self.settings, self.iaid, &ended, self.serial, now));
         };
-        (self.error, self.reported) = (None, BTreeSet::new());
+
+        self.error = None;
+        self.reported.clear();
         if before != Some(lease.address) {
             info!(address = %lease.address, %server, client = describe(&self.settings), "obtained a DHCP lease");
             self.join_groups();
@@ -217,33 +233,44 @@ impl Session {
             Error::InUse(_) => "DHCPAddressInUse",
             Error::Malformed(_) | Error::Status(_) => "DHCPInvalidReply",
         };
-        let text = self.error.insert(error).to_string();
+
+        let text = error.to_string();
+        self.error = Some(error);
         self.reported.insert(reason).then_some((reason, text))
     }
 
     /// Joins solicited-node groups on the uplink, because the macvlan sends no MLD reports.
     fn join_groups(&mut self) {
-        let join = || -> io::Result<Socket> {
-            let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
-            let mut groups =
-                BTreeSet::from([frames::solicited_node(link_local(self.settings.identity.mac))]);
-            if let Some(IpAddr::V6(address)) = self.address() {
-                groups.insert(frames::solicited_node(address));
-            }
-            groups
-                .iter()
-                .try_for_each(|group| socket.join_multicast_v6(group, self.attachment.interface))?;
-            Ok(socket)
-        };
-        if self.settings.identity.ipv6 {
-            self.groups = join()
-                .inspect_err(|error| warn!(%error, "failed to join multicast groups for DHCPv6"))
-                .ok();
+        if !self.settings.identity.ipv6 {
+            return;
         }
+
+        let socket = self.open_group_socket();
+        if let Err(error) = &socket {
+            warn!(%error, "failed to join multicast groups for DHCPv6");
+        }
+        self.groups = socket.ok();
+    }
+
+    fn open_group_socket(&self) -> io::Result<Socket> {
+        let source = link_local(self.settings.identity.mac);
+        let mut groups = BTreeSet::from([frames::solicited_node(source)]);
+        if let Some(IpAddr::V6(address)) = self.address() {
+            groups.insert(frames::solicited_node(address));
+        }
+
+        let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
+        for group in &groups {
+            socket.join_multicast_v6(group, self.attachment.interface)?;
+        }
+        Ok(socket)
     }
 }
 
 /// The client's name in the log.
 pub(super) fn describe(client: &DhcpClient) -> String {
-    client.services.first().map_or_else(|| "control plane".to_owned(), |(name, _)| name.to_string())
+    match client.services.first() {
+        Some((name, _)) => name.to_string(),
+        None => "control plane".to_owned(),
+    }
 }

@@ -58,26 +58,46 @@ pub(crate) struct Frame<'a> {
 
 /// UDP checksums are not verified, because virtual links deliver them unfinished.
 pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
-    fn at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
-        frame.get(offset..)?.first_chunk().copied()
-    }
-    let udp = |offset: usize, ipv6| {
-        let length = usize::from(u16::from_be_bytes(at(frame, offset + 4)?));
-        Some((frame.get(offset + 8..frame.len().min(offset + length))?, Mac(at(frame, 6)?), ipv6))
-    };
+    const NEIGHBOUR_SOLICITATION: u8 = 135;
+    const ARP_REQUEST: [u8; 2] = [0, 1];
+
     let mut parsed = Frame { claim: frames::claim(frame), ..Frame::default() };
-    match (u16::from_be_bytes(at(frame, 12)?), at(frame, 20)?) {
-        (0x0800, _) => parsed.reply = udp(14 + 4 * usize::from(frame[14] & 0xf), false),
-        (0x86dd, [frames::UDP, _]) => parsed.reply = udp(54, true),
-        (0x86dd, _) if at(frame, 54) == Some([135]) => {
-            parsed.query = Some(at::<16>(frame, 62)?.into());
+    let ethertype = u16::from_be_bytes(bytes_at(frame, 12)?);
+    // IPv6 has its next header here, and ARP its operation.
+    let kind = bytes_at(frame, 20)?;
+
+    match (i32::from(ethertype), kind) {
+        (libc::ETH_P_IP, _) => {
+            let header_length = 4 * usize::from(frame[14] & 0xf);
+            parsed.reply = udp_reply(frame, 14 + header_length, false);
         }
-        (0x0806, [0, 1]) if at::<4>(frame, 28) != at(frame, 38) => {
-            parsed.query = Some(at::<4>(frame, 38)?.into());
+        (libc::ETH_P_IPV6, [frames::UDP, _]) => parsed.reply = udp_reply(frame, 54, true),
+        (libc::ETH_P_IPV6, _) if bytes_at(frame, 54) == Some([NEIGHBOUR_SOLICITATION]) => {
+            parsed.query = Some(bytes_at::<16>(frame, 62)?.into());
+        }
+        (libc::ETH_P_ARP, ARP_REQUEST) => {
+            let sender = bytes_at::<4>(frame, 28);
+            let target = bytes_at::<4>(frame, 38);
+            if sender != target {
+                parsed.query = Some(target?.into());
+            }
         }
         _ => {}
     }
     Some(parsed)
+}
+
+/// `offset` is that of the UDP header.
+fn udp_reply(frame: &[u8], offset: usize, ipv6: bool) -> Option<(&[u8], Mac, bool)> {
+    let length = usize::from(u16::from_be_bytes(bytes_at(frame, offset + 4)?));
+    let end = frame.len().min(offset + length);
+    let payload = frame.get(offset + 8..end)?;
+    let sender = Mac(bytes_at(frame, 6)?);
+    Some((payload, sender, ipv6))
+}
+
+fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
+    frame.get(offset..)?.first_chunk().copied()
 }
 
 /// The filter runs for every packet of the host, so this is open only while a client awaits a reply.
@@ -95,7 +115,8 @@ impl Listener {
     pub(super) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, u32)> {
         loop {
             let read = |socket: &Socket| Ok(recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer)?);
-            if let (length, Some(from)) = self.0.async_io(Interest::READABLE, read).await?
+            let (length, from) = self.0.async_io(Interest::READABLE, read).await?;
+            if let Some(from) = from
                 && from.pkttype() != libc::PACKET_OUTGOING
             {
                 return Ok((length, from.ifindex() as u32));

@@ -34,26 +34,28 @@ pub struct DhcpStatus {
 
 impl DhcpStatus {
     pub(super) fn finding(&self) -> Option<Condition> {
-        Some(Code::DHCPFailed.condition(
-            &self.interface,
-            format!("{} on {}: {}", self.state, self.interface, self.error.as_ref()?),
-            format!(
-                "check that the DHCP server runs, and that it and the switch port accept the MAC address {}",
-                self.mac
-            ),
-        ).error_if(self.address.is_none()))
+        let error = self.error.as_ref()?;
+        let problem = format!("{} on {}: {error}", self.state, self.interface);
+        let fix = format!(
+            "check that the DHCP server runs, and that it and the switch port accept the MAC address {}",
+            self.mac
+        );
+
+        let condition = Code::DHCPFailed.condition(&self.interface, problem, fix);
+        Some(condition.error_if(self.address.is_none()))
     }
 }
 
 pub(super) fn render(out: &mut String, clients: &[DhcpStatus], style: Style) {
     let mut table = Table::new(&["DHCP CLIENT", "ADDRESS", "MAC", "SERVER", "EXPIRES", "STATE"]);
     for client in clients {
+        let name = if client.services.is_empty() {
+            "control plane".to_owned()
+        } else {
+            client.services.join(", ")
+        };
         table.row([
-            Cell::plain(if client.services.is_empty() {
-                "control plane".to_owned()
-            } else {
-                client.services.join(", ")
-            }),
+            Cell::plain(name),
             optional(client.address),
             Cell::plain(&client.mac),
             optional(client.server.as_ref()),

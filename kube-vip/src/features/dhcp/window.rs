@@ -19,16 +19,17 @@ pub(super) struct Window(BTreeMap<(u32, bool), usize>);
 impl Window {
     pub(super) fn of(sessions: &BTreeMap<String, Session>, now: Duration) -> Self {
         let mut counts = BTreeMap::new();
-        for session in sessions.values().filter(|it| it.client.is_selecting()) {
-            let is_recent = session.sent_at.is_some_and(|it| now < it + TIMEOUT);
-            *counts.entry(session.link()).or_default() +=
-                usize::from(is_recent && session.client.transaction().is_some());
+        for session in sessions.values().filter(|session| session.client.is_selecting()) {
+            let is_recent = session.sent_at.is_some_and(|sent_at| now < sent_at + TIMEOUT);
+            if is_recent && session.client.transaction().is_some() {
+                *counts.entry(session.link()).or_default() += 1;
+            }
         }
         Self(counts)
     }
 
     pub(super) fn admits(&self, session: &Session) -> bool {
         !session.client.is_selecting()
-            || self.0.get(&session.link()).is_none_or(|it| *it < MAX_UNANSWERED)
+            || self.0.get(&session.link()).is_none_or(|count| *count < MAX_UNANSWERED)
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use super::{conntrack, record};
+use crate::features::send_if_changed;
 use crate::plan::egress::{Demand, allocate};
 use crate::view::{Blocks, EgressPorts, PortClaim};
 
@@ -51,39 +52,40 @@ struct Claimer {
 /// Sends no request to the API server before the first `requests`.
 pub(super) async fn run(
     mut store: Store,
-    (node, key): (String, String),
+    node: String,
+    key: String,
     mut requests: watch::Receiver<Option<Request>>,
     ports: watch::Sender<Arc<EgressPorts>>,
 ) -> Option<()> {
     requests.changed().await.ok()?;
     let mut claimer = Claimer { node, key, ..Claimer::default() };
-    let (mut stored, mut scan_at, mut error) = (store.follow(), Instant::now(), None);
+    let mut stored = store.follow();
+    let mut scan_at = Instant::now();
+    let mut error = None;
+
     loop {
-        let entries: Entries = stored
-            .wait_for(Option::is_some)
-            .await
-            .ok()?
-            .iter()
-            .flatten()
-            .flat_map(|it| it.0.clone())
-            .collect();
+        let object = stored.wait_for(Option::is_some).await.ok()?.clone().flatten();
+        let entries: Entries = object.map(|object| object.0).unwrap_or_default();
         let Request { demand, installed } = requests.borrow_and_update().clone()?;
+
         let mut claims = claimer.read(&entries, demand.as_ref());
-        let settles_at = claims
-            .get_mut(&claimer.node)
-            .and_then(|own| claimer.postpone_new_blocks(own, &installed));
-        let new = Arc::new(EgressPorts { claims: Some(claims), error: error.take() });
-        ports.send_if_modified(|old| std::mem::replace(old, new) != *old);
+        let own = claims.get_mut(&claimer.node);
+        let settles_at = own.and_then(|own| claimer.postpone_new_blocks(own, &installed));
+        let new = EgressPorts { claims: Some(claims), error: error.take() };
+        send_if_changed(&ports, Arc::new(new));
+
         let mut idle = BTreeMap::new();
         if scan_at <= Instant::now() {
             idle = claimer.idle(&installed).await;
             scan_at = Instant::now() + SCAN_INTERVAL;
         }
+
         if let Some(demand) = &demand {
             let mut changed = entries.clone();
             claimer.change(&mut changed, demand, &idle);
             if changed != entries
-                && let Err(cause) = store.update(|it| claimer.change(it, demand, &idle)).await
+                && let Err(cause) =
+                    store.update(|latest| claimer.change(latest, demand, &idle)).await
             {
                 error = Some(format!("cannot claim source ports: {cause}"));
                 // The Nodes may be stale too, so an outage must not count towards removing a claim.
@@ -92,6 +94,7 @@ pub(super) async fn run(
                 continue;
             }
         }
+
         tokio::select! {
             result = requests.changed() => result.ok()?,
             result = stored.changed() => result.ok()?,
@@ -100,27 +103,36 @@ pub(super) async fn run(
     }
 }
 
+fn merge_blocks(all: &mut BTreeMap<IpAddr, Blocks>, more: BTreeMap<IpAddr, Blocks>) {
+    for (vip, blocks) in more {
+        all.entry(vip).or_default().extend(blocks);
+    }
+}
+
 impl Claimer {
     /// Returns the claims by node. Two instances on one node have a record each.
     fn read(&mut self, entries: &Entries, demand: Option<&Demand>) -> BTreeMap<String, PortClaim> {
-        let mut all = BTreeMap::<String, PortClaim>::new();
         let mut entries = entries.clone();
         self.restore(&mut entries);
-        for (node, claim) in entries.values().filter_map(|it| record::parse(it)) {
+
+        let mut all = BTreeMap::<String, PortClaim>::new();
+        for (node, claim) in entries.values().filter_map(|text| record::parse(text)) {
             let merged = all.entry(node).or_default();
             merged.tunnels |= claim.tunnels;
-            for (from, to) in
-                [(claim.active, &mut merged.active), (claim.draining, &mut merged.draining)]
-            {
-                from.into_iter()
-                    .for_each(|(vip, blocks)| to.entry(vip).or_default().extend(blocks));
+            merge_blocks(&mut merged.active, claim.active);
+            merge_blocks(&mut merged.draining, claim.draining);
+        }
+
+        let previous = std::mem::take(&mut self.unknown_since);
+        if let Some(demand) = demand
+            && !demand.nodes.is_empty()
+        {
+            for node in all.keys().filter(|node| !demand.nodes.contains(*node)) {
+                let since = previous.get(node).copied().unwrap_or_else(Instant::now);
+                self.unknown_since.insert(node.clone(), since);
             }
         }
-        let unknown = all.keys().filter(|node| {
-            demand.is_some_and(|it| !it.nodes.is_empty() && !it.nodes.contains(*node))
-        });
-        let since = |node| self.unknown_since.get(node).copied().unwrap_or_else(Instant::now);
-        self.unknown_since = unknown.map(|node| (node.clone(), since(node))).collect();
+
         if entries.contains_key(&self.key) {
             self.last = entries;
         }
@@ -135,19 +147,17 @@ impl Claimer {
     ) -> Option<Instant> {
         let now = Instant::now();
         let until = self.settles_at.take().unwrap_or(now + SETTLE_TIME);
+
         for (vip, used) in installed {
-            let active = own.active.get_mut(vip);
-            let Some(active) =
-                active.filter(|active| !active.is_disjoint(used) && !active.is_subset(used))
-            else {
+            let Some(active) = own.active.get_mut(vip) else { continue };
+            if active.is_disjoint(used) || active.is_subset(used) {
                 continue;
-            };
+            }
+
             self.settles_at = Some(until);
             if now < until {
-                own.draining
-                    .entry(*vip)
-                    .or_default()
-                    .extend(active.extract_if(.., |block| !used.contains(block)));
+                let new_blocks = active.extract_if(.., |block| !used.contains(block));
+                own.draining.entry(*vip).or_default().extend(new_blocks);
             }
         }
         self.settles_at.filter(|until| now < *until)
@@ -155,37 +165,44 @@ impl Claimer {
 
     fn restore(&self, entries: &mut Entries) {
         if !entries.contains_key(&self.key) {
-            *entries = self.last.clone().into_iter().chain(std::mem::take(entries)).collect();
+            let newer = std::mem::replace(entries, self.last.clone());
+            entries.extend(newer);
         }
     }
 
     async fn idle(&self, installed: &BTreeMap<IpAddr, Blocks>) -> BTreeMap<IpAddr, Blocks> {
-        let (_, PortClaim { mut draining, .. }) =
-            self.last.get(&self.key).and_then(|it| record::parse(it)).unwrap_or_default();
-        draining.retain(|vip, blocks| installed.get(vip).is_none_or(|it| it.is_disjoint(blocks)));
+        let own = self.last.get(&self.key).and_then(|text| record::parse(text));
+        let mut draining = own.map(|(_, claim)| claim.draining).unwrap_or_default();
+        draining
+            .retain(|vip, blocks| installed.get(vip).is_none_or(|used| used.is_disjoint(blocks)));
         if draining.is_empty() {
             return draining;
         }
-        let scan = || {
+
+        let scan = spawn_blocking(|| {
             conntrack::idle(draining)
                 .inspect_err(|error| warn!("failed to find idle egress ports: {error}"))
                 .unwrap_or_default()
-        };
-        spawn_blocking(scan).await.unwrap_or_default()
+        });
+        scan.await.unwrap_or_default()
     }
 
     fn change(&self, entries: &mut Entries, demand: &Demand, idle: &BTreeMap<IpAddr, Blocks>) {
         self.restore(entries);
-        let (_, own) =
-            entries.remove(&self.key).and_then(|it| record::parse(&it)).unwrap_or_default();
+        let own = entries.remove(&self.key).and_then(|text| record::parse(&text));
+        let (_, own) = own.unwrap_or_default();
+
         let mut others = Vec::new();
         entries.retain(|_, text| {
             let Some((node, claim)) = record::parse(text) else { return true };
-            let exists =
-                self.unknown_since.get(&node).is_none_or(|it| it.elapsed() < UNKNOWN_NODE_TIMEOUT);
-            others.extend(exists.then_some(claim));
+            let unknown_since = self.unknown_since.get(&node);
+            let exists = unknown_since.is_none_or(|since| since.elapsed() < UNKNOWN_NODE_TIMEOUT);
+            if exists {
+                others.push(claim);
+            }
             exists
         });
+
         let next = allocate(demand, &own, &others, idle);
         entries.insert(self.key.clone(), record::format(&self.node, &next));
     }

@@ -17,12 +17,14 @@ pub(super) fn flush((old, old_policy): (Nat, Policy), new: &Nat, policy: &Policy
     fn comparison_key<'a>((address, pod): (&'a IpAddr, &'a PodNat)) -> impl PartialEq {
         (address, &pod.uid, &pod.rules)
     }
-    if old.pods.iter().map(comparison_key).eq(new.pods.iter().map(comparison_key))
-        && (old_policy == *policy || new.pods.is_empty())
-    {
+
+    let has_same_pods = old.pods.iter().map(comparison_key).eq(new.pods.iter().map(comparison_key));
+    if has_same_pods && (old_policy == *policy || new.pods.is_empty()) {
         return;
     }
-    let (new, policy) = (new.clone(), policy.clone());
+
+    let new = new.clone();
+    let policy = policy.clone();
     tokio::task::spawn_blocking(move || {
         let is_outdated = |connection: &Connection| {
             is_revoked(connection, &old, &new)
@@ -39,51 +41,53 @@ pub(super) fn flush((old, old_policy): (Nat, Policy), new: &Nat, policy: &Policy
 /// Its Pod has lost the VIP. A later Pod with that address could otherwise continue the flow.
 fn is_revoked(connection: &Connection, old: &Nat, new: &Nat) -> bool {
     let [source, .., translated] = connection.addresses;
-    let [old, new] = [old, new].map(|nat| {
-        nat.pods
-            .get(&source)
-            .filter(|it| it.rules.iter().any(|it| it.vip == translated))
-            .map(|it| &it.uid)
+    let [old_user, new_user] = [old, new].map(|nat| {
+        let pod = nat.pods.get(&source)?;
+        let has_vip = pod.rules.iter().any(|rule| rule.vip == translated);
+        has_vip.then_some(&pod.uid)
     });
-    old.is_some() && old != new
+    old_user.is_some() && old_user != new_user
 }
 
 /// Its Pod has gained or lost the right to keep its source port.
 fn has_wrong_port(connection: &Connection, nat: &Nat, policies: [&Policy; 2]) -> bool {
     let Connection { addresses: [source, .., translated], protocol, client_port, .. } = *connection;
-    let mut rules = nat.pods.get(&source).into_iter().flat_map(|pod| &pod.rules);
-    protocol == Protocol::Udp as u8
-        && rules.any(|rule| {
-            let [old, new] = policies.map(|policy| {
-                policy.ports.get(&rule.vip).is_some_and(|ports| ports.keeps(source, client_port))
-            });
-            old != new && [rule.vip, source].contains(&translated)
-        })
+    let Some(pod) = nat.pods.get(&source) else { return false };
+    if protocol != Protocol::Udp as u8 {
+        return false;
+    }
+
+    pod.rules.iter().any(|rule| {
+        let [kept_port, keeps_port] = policies.map(|policy| {
+            policy.ports.get(&rule.vip).is_some_and(|ports| ports.keeps(source, client_port))
+        });
+        kept_port != keeps_port && [rule.vip, source].contains(&translated)
+    })
 }
 
 /// It began before its rule, and can still change its source address.
 fn is_early(connection: &Connection, nat: &Nat) -> bool {
     let Connection { addresses: [source, .., translated], protocol, server, is_replied, .. } =
         *connection;
-    (protocol == Protocol::Udp as u8 || !is_replied)
-        && !nat.blocks.contains_key(&translated)
-        && nat
-            .pods
-            .get(&source)
-            .is_some_and(|pod| pod.rules.iter().any(|it| it.service.selects(protocol, server)))
-        && !nat.cluster.iter().any(|it| it.contains(&server.ip()))
+    let can_change_source = protocol == Protocol::Udp as u8 || !is_replied;
+    if !can_change_source || nat.blocks.contains_key(&translated) {
+        return false;
+    }
+
+    let Some(pod) = nat.pods.get(&source) else { return false };
+    let is_selected = pod.rules.iter().any(|rule| rule.service.selects(protocol, server));
+    is_selected && !nat.cluster.iter().any(|network| network.contains(&server.ip()))
 }
 
 /// Those of the blocks that no connection uses.
 pub(super) fn idle(
     mut blocks: BTreeMap<IpAddr, Blocks>,
 ) -> Result<BTreeMap<IpAddr, Blocks>, NetfilterError> {
-    Filter::open()?.connections(
-        |Connection { addresses: [.., translated], source_port, .. }| {
-            if let Some(blocks) = blocks.get_mut(&translated) {
-                blocks.remove(&block(source_port));
-            }
-        },
-    )?;
+    Filter::open()?.connections(|connection| {
+        let Connection { addresses: [.., translated], source_port, .. } = connection;
+        if let Some(blocks) = blocks.get_mut(&translated) {
+            blocks.remove(&block(source_port));
+        }
+    })?;
     Ok(blocks)
 }

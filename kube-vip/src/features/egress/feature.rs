@@ -6,16 +6,18 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::pods::NodePods;
+use kube_vip_kubernetes::services::Name;
 use kube_vip_kubernetes::store::EGRESS_STORE;
 use tokio::sync::watch;
 
 use super::status::{self, EgressStatus};
 use super::{Egress, pods};
-use crate::config;
+use crate::config::{self, Config, EgressService};
 use crate::drivers::dataplane::Fence;
 use crate::drivers::{Driver, Outcome, Step, Transition, done};
 use crate::features::events::ErrorEvents;
 use crate::features::interface::{Applied, Cleanup, Feature, Startup};
+use crate::features::send_if_changed;
 use crate::plan::egress::policy::{Policy, Strict};
 use crate::sources::links::Links;
 use crate::status::{Code, Condition, Status, Style};
@@ -36,10 +38,12 @@ impl Driver for EgressFeature {
     fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) -> Step<'_> {
         let Transition { config, view, to, is_audit, .. } = *transition;
         self.driver.apply_with(&to.egress, &Policy::of(view, to), Strict::of(view, to), is_audit);
-        let error = |name| Some((name, self.driver.error().or(to.egress.errors.get(name))?));
-        outcome.events.extend(
-            self.events.due_events(config, config.egress.services.keys().filter_map(error)),
-        );
+
+        let errors = config.egress.services.keys().filter_map(|name| {
+            let error = self.driver.error().or(to.egress.errors.get(name))?;
+            Some((name, error))
+        });
+        outcome.events.extend(self.events.due_events(config, errors));
         done()
     }
 
@@ -47,6 +51,17 @@ impl Driver for EgressFeature {
         outcome.fail(self.driver.leave().context("failed to remove egress rules").err());
         done()
     }
+}
+
+/// The connections for which a strict Service has no source address, and the remedy.
+fn dropped_traffic(config: &Config, name: &Name, egress: &EgressService) -> Option<&'static str> {
+    if egress.vips.is_empty() {
+        return Some("outside connections; give it an address and valid annotations");
+    }
+
+    let serves_ipv6 = config.services.get(name)?.vips.iter().any(IpAddr::is_ipv6);
+    let translates_ipv6 = egress.vips.iter().any(IpAddr::is_ipv6);
+    (serves_ipv6 && !translates_ipv6).then_some("IPv6 connections; set kube-vip.io/egress-ipv6")
 }
 
 impl Feature for EgressFeature {
@@ -60,68 +75,60 @@ impl Feature for EgressFeature {
             pods: watch::Sender::default().subscribe(),
             ports: watch::Sender::default().subscribe(),
         };
-        if let Some(cluster) = startup.cluster
-            && let Some(settings) = &cluster.manager.services
-        {
-            if settings.egress.clean {
-                egress.driver.remove_leftovers();
-            }
-            let node = &cluster.manager.node;
-            egress.ports =
-                egress.driver.claim_ports(cluster.store(EGRESS_STORE, &settings.lease)?, node);
-            let api =
-                NodePods::new(cluster.server.clone(), settings.namespace.clone(), node.clone());
-            egress.pods = pods::follow_strictly(
-                api,
-                egress.services.subscribe(),
-                egress.is_strict.subscribe(),
-            );
-            startup.watch(egress.ports.clone());
-            startup.watch(egress.pods.clone());
+        let Some(cluster) = startup.cluster else { return Ok(Some(egress)) };
+        let Some(settings) = &cluster.manager.services else { return Ok(Some(egress)) };
+
+        if settings.egress.clean {
+            egress.driver.remove_leftovers();
         }
+
+        let node = &cluster.manager.node;
+        let store = cluster.store(EGRESS_STORE, &settings.lease)?;
+        egress.ports = egress.driver.claim_ports(store, node);
+
+        let api = NodePods::new(cluster.server.clone(), settings.namespace.clone(), node.clone());
+        egress.pods =
+            pods::follow_strictly(api, egress.services.subscribe(), egress.is_strict.subscribe());
+
+        startup.watch(egress.ports.clone());
+        startup.watch(egress.pods.clone());
         Ok(Some(egress))
     }
 
     fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
-        let is_strict = !view.config.features.strict_egress.is_empty();
-        self.is_strict.send_if_modified(|old| std::mem::replace(old, is_strict) != is_strict);
-        let services = Arc::clone(&view.config.egress);
-        self.services.send_if_modified(|old| std::mem::replace(old, services) != *old);
+        send_if_changed(&self.is_strict, !view.config.features.strict_egress.is_empty());
+        send_if_changed(&self.services, Arc::clone(&view.config.egress));
+
         view.egress_pods = Arc::clone(&self.pods.borrow());
         view.egress_ports = Arc::clone(&self.ports.borrow());
     }
 
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
+        let config = applied.config;
         let plan = &applied.desired.egress;
-        for (name, service) in &applied.config.egress.services {
-            let error = self.driver.error().or(plan.errors.get(name)).cloned();
-            let error =
-                error.or_else(|| plan.is_partial.then(|| "waiting for the API server".to_owned()));
-            if applied.config.features.strict_egress.contains(name)
+
+        for (name, service) in &config.egress.services {
+            if config.features.strict_egress.contains(name)
                 && applied.selects([&name.to_string()])
+                && let Some(traffic) = dropped_traffic(config, name, service)
             {
-                let served =
-                    applied.config.services.get(name).map_or(&[][..], |served| &served.vips);
-                let cause = if service.vips.is_empty() {
-                    Some("outside connections; give it an address and valid annotations")
-                } else {
-                    (served.iter().any(IpAddr::is_ipv6)
-                        && !service.vips.iter().any(IpAddr::is_ipv6))
-                    .then_some("IPv6 connections; set kube-vip.io/egress-ipv6")
-                };
-                status.warnings.extend(
-                    cause.map(|cause| format!("{name}: egress-strict drops its Pods' {cause}")),
-                );
+                status.warnings.push(format!("{name}: egress-strict drops its Pods' {traffic}"));
             }
+
+            let mut error = self.driver.error().or(plan.errors.get(name)).cloned();
+            if error.is_none() && plan.is_partial {
+                error = Some("waiting for the API server".to_owned());
+            }
+
             for vip in &service.vips {
                 let pods = plan.nat.pods.iter().filter(|(_, pod)| {
-                    pod.rules.iter().any(|it| it.name == *name && it.vip == *vip)
+                    pod.rules.iter().any(|rule| rule.name == *name && rule.vip == *vip)
                 });
                 status.egress.push(EgressStatus {
                     service: name.to_string(),
                     address: *vip,
-                    pods: pods.map(|it| *it.0).collect(),
-                    ports: plan.nat.blocks.get(vip).map_or(0, |it| it.len() * 256),
+                    pods: pods.map(|(address, _)| *address).collect(),
+                    ports: plan.nat.blocks.get(vip).map_or(0, |blocks| blocks.len() * 256),
                     error: error.clone(),
                 });
             }
@@ -134,14 +141,13 @@ impl Feature for EgressFeature {
     }
 
     fn diagnose(status: &Status) -> Vec<Condition> {
-        let finding =
-            |source: &EgressStatus| {
-                Some(Code::EgressFailed.about(
-                    &source.service,
-                    format!("{}: {}", source.service, source.error.as_ref()?),
-                ))
-            };
-        status.egress.iter().filter_map(finding).collect()
+        let mut conditions = Vec::new();
+        for EgressStatus { service, error, .. } in &status.egress {
+            if let Some(error) = error {
+                conditions.push(Code::EgressFailed.about(service, format!("{service}: {error}")));
+            }
+        }
+        conditions
     }
 
     fn clean_up<'a>(instance: &'a str, _: &'a Links) -> Option<Cleanup<'a>> {

@@ -7,7 +7,10 @@ const COMMENT: &[u8] = b"a3ViZS12aXAK=kube-vip";
 
 /// Returns the number of rules removed.
 pub(super) fn remove(instance: &str) -> Result<usize, NetfilterError> {
-    let (filter, mut batch, mut count) = (Filter::open()?, Batch::new(), 0);
+    let filter = Filter::open()?;
+    let mut batch = Batch::new();
+    let mut count = 0;
+
     for listed in filter.tables()? {
         let (family, suffix) = match listed.family {
             "ip" => (Family::Ipv4, "v4"),
@@ -15,22 +18,27 @@ pub(super) fn remove(instance: &str) -> Result<usize, NetfilterError> {
             _ => continue,
         };
         let table = Table { family, name: &listed.name };
-        let is_native = [format!("kube_vip_{suffix}"), format!("kube_vip_{instance}_{suffix}")]
-            .contains(&listed.name);
+        let is_native = listed.name == format!("kube_vip_{suffix}")
+            || listed.name == format!("kube_vip_{instance}_{suffix}");
         if !is_native && !["nat", "mangle"].contains(&table.name) {
             continue;
         }
+
         filter.rules(&listed, |rule| {
-            if is_native && rule.chain.starts_with("kube_vip_snat_")
-                || rule.expressions.windows(COMMENT.len()).any(|it| it == COMMENT)
-            {
+            let is_in_snat_chain = is_native && rule.chain.starts_with("kube_vip_snat_");
+            if is_in_snat_chain || has_comment(rule.expressions) {
                 batch.delete_rule(table, rule.chain, rule.handle);
                 count += 1;
             }
         })?;
     }
+
     if count > 0 {
         filter.change(batch)?;
     }
     Ok(count)
+}
+
+fn has_comment(expressions: &[u8]) -> bool {
+    expressions.windows(COMMENT.len()).any(|window| window == COMMENT)
 }

@@ -30,6 +30,7 @@ use self::claims::Request;
 pub(super) use self::feature::EgressFeature;
 use self::table::{Tables, write_ingress};
 use super::interface::{Registration, register};
+use super::send_if_changed;
 use crate::linux::netfilter::{Family, Filter, Hook, NetfilterError};
 use crate::plan::egress::policy::{Policy, Strict};
 use crate::plan::egress::{EgressPlan, Nat, Relay};
@@ -60,20 +61,21 @@ pub struct Egress {
 impl Egress {
     /// Does not touch the kernel.
     pub fn new(instance: &str) -> Self {
+        let nat_tables =
+            Tables::new(format!("kube-vip-{instance}.egress"), Hook::TranslateLeavingFirst);
+        let relay_tables = Tables::new(format!("kube-vip-{instance}.relay"), Hook::AfterConntrack);
         let mut strict_tables =
             Tables::new(format!("kube-vip-{instance}.strict"), Hook::TranslateLeaving);
         strict_tables.lifetime = Some(HOLD_TIME);
+
         Self {
-            strict_tables,
-            strict: None,
             instance: instance.to_owned(),
-            nat_tables: Tables::new(
-                format!("kube-vip-{instance}.egress"),
-                Hook::TranslateLeavingFirst,
-            ),
-            relay_tables: Tables::new(format!("kube-vip-{instance}.relay"), Hook::AfterConntrack),
+            nat_tables,
+            relay_tables,
+            strict_tables,
             nat: None,
             relays: None,
+            strict: None,
             requests: watch::Sender::default(),
             error: None,
         }
@@ -82,8 +84,8 @@ impl Egress {
     /// Claims the ports that plans demand. Returns the claims of all nodes.
     pub fn claim_ports(&self, store: Store, node: &str) -> watch::Receiver<Arc<EgressPorts>> {
         let (sender, receiver) = watch::channel(Arc::default());
-        let identity = (node.to_owned(), record::key(node, &self.instance));
-        tokio::spawn(claims::run(store, identity, self.requests.subscribe(), sender));
+        let key = record::key(node, &self.instance);
+        tokio::spawn(claims::run(store, node.to_owned(), key, self.requests.subscribe(), sender));
         receiver
     }
 
@@ -110,14 +112,20 @@ impl Egress {
         let is_current = is_up_to_date(self.nat.as_ref(), &plan.nat, policy)
             && is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
             && self.strict == strict;
-        if !is_current || is_audit && !plan.nat.cluster.is_empty() {
-            self.error = self.write(plan, policy, strict).err().map(|error| format!("failed to write egress rules: {error}; the kernel needs nft_nat, nft_hash, nft_dup_ipv4 and nft_dup_ipv6"));
+        if !is_current || (is_audit && !plan.nat.cluster.is_empty()) {
+            let result = self.write(plan, policy, strict);
+            self.error = result.err().map(|error| {
+                format!(
+                    "failed to write egress rules: {error}; the kernel needs nft_nat, nft_hash, \
+                     nft_dup_ipv4 and nft_dup_ipv6"
+                )
+            });
         }
+
         if !plan.relays.is_empty() || self.requests.borrow().is_some() {
             let demand = (!plan.is_partial).then(|| plan.demand.clone());
             let installed = self.nat.iter().flat_map(|(nat, _)| nat.blocks.clone()).collect();
-            self.requests
-                .send_if_modified(|old| old.replace(Request { demand, installed }) != *old);
+            send_if_changed(&self.requests, Some(Request { demand, installed }));
         }
     }
 
@@ -128,25 +136,28 @@ impl Egress {
         strict: Option<Strict>,
     ) -> Result<(), NetfilterError> {
         let filter = &Filter::open()?;
-        match strict {
-            Some(new)
-                if self.strict.as_ref() != Some(&new) || self.strict_tables.are_lost(filter) =>
-            {
-                self.strict_tables.write(filter, |out| strict::write(out, &new))?;
-                self.strict = Some(new);
-            }
-            _ => self.strict_tables.refresh(filter)?,
+        if let Some(new) = strict
+            && (self.strict.as_ref() != Some(&new) || self.strict_tables.are_lost(filter))
+        {
+            self.strict_tables.write(filter, |out| strict::write(out, &new))?;
+            self.strict = Some(new);
+        } else {
+            self.strict_tables.refresh(filter)?;
         }
-        let is_inherited = || self.nat_tables.exist(filter) || self.relay_tables.exist(filter);
-        if plan.is_partial && !plan.relays.is_empty() && self.relays.is_none() && is_inherited() {
+
+        // An earlier agent's rules are better than those of a partial plan.
+        let is_waiting = plan.is_partial && !plan.relays.is_empty() && self.relays.is_none();
+        if is_waiting && (self.nat_tables.exist(filter) || self.relay_tables.exist(filter)) {
             return Ok(());
         }
+
         if !is_up_to_date(self.nat.as_ref(), &plan.nat, policy) || self.nat_tables.are_lost(filter)
         {
             self.nat_tables.write(filter, |out| nat::write(out, &plan.nat, policy))?;
             let old = self.nat.replace((plan.nat.clone(), policy.clone()));
             conntrack::flush(old.unwrap_or_default(), &plan.nat, policy);
         }
+
         if !is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
             || self.relay_tables.are_lost(filter)
         {
@@ -189,6 +200,7 @@ impl Egress {
         let Ok(filter) = &Filter::open() else { return Ok(()) };
         self.relay_tables.remove(filter)?;
         write_ingress(filter, &self.relay_tables.name, &BTreeSet::new(), |_| ())?;
+
         if self.nat.as_ref().is_none_or(|(_, policy)| !policy.marks.is_empty()) {
             self.nat_tables.remove(filter)?;
         }
@@ -203,6 +215,7 @@ impl Egress {
     pub fn clear(&mut self) -> anyhow::Result<bool> {
         let Ok(filter) = Filter::open() else { return Ok(false) };
         write_ingress(&filter, &self.relay_tables.name, &BTreeSet::new(), |_| ())?;
+
         let mut found = false;
         for tables in [&mut self.strict_tables, &mut self.nat_tables, &mut self.relay_tables] {
             found |= tables.remove(&filter)?;
@@ -217,5 +230,5 @@ impl Egress {
 }
 
 fn is_up_to_date<T: PartialEq>(written: Option<&(T, Policy)>, rules: &T, policy: &Policy) -> bool {
-    written.is_some_and(|written| written.0 == *rules && written.1 == *policy)
+    written.is_some_and(|(old_rules, old_policy)| old_rules == rules && old_policy == policy)
 }

@@ -33,28 +33,25 @@ const IS_OUTBOUND: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, One), e
 
 pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     let v4 = out.v4;
-    for (vip, blocks) in nat.blocks.iter().filter(|it| it.0.is_ipv4() == v4) {
+    for (vip, blocks) in nat.blocks.iter().filter(|(vip, _)| vip.is_ipv4() == v4) {
         if let Some(ports) = policy.ports.get(vip) {
             keep_ports(out, *vip, ports);
         }
         translate(out, *vip, blocks);
     }
-    for (address, pod) in nat.pods.iter().filter(|it| it.0.is_ipv4() == v4) {
+
+    for (address, pod) in nat.pods.iter().filter(|(address, _)| address.is_ipv4() == v4) {
         if out.declare(ENTRY) {
             out.join(ENTRY, &[&UNLESS_EXPIRED, &[Do(Verdict::Goto(PODS))]]);
         }
+
         let chain = &chain_name("pod", *address);
         out.add(PODS, &[out.source(), equals(&octets(*address)), Do(Verdict::Goto(chain))]);
         match_other_mac(out, chain, pod.mac, Verdict::Accept);
+
         for rule in &pod.rules {
-            let service = &format!("service-{}", rule.name);
-            if out.declare(service) {
-                if !rule.internal {
-                    skip_cluster(out, service, &nat.cluster);
-                }
-                select(out, service, &rule.service, &chain_name("vip", rule.vip));
-            }
-            out.add(chain, &[Do(Verdict::Jump(service))]);
+            let service = declare_service(out, nat, rule);
+            out.add(chain, &[Do(Verdict::Jump(&service))]);
             if let Some(mark) = policy.marks.get(&rule.vip) {
                 route(out, nat, *address, rule, *mark);
             }
@@ -62,55 +59,75 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     }
 }
 
+/// Returns the chain that sends a Service's connections to its VIP's chain.
+fn declare_service(out: &mut Writer<'_>, nat: &Nat, rule: &Rule) -> String {
+    let chain = format!("service-{}", rule.name);
+    if out.declare(&chain) {
+        if !rule.internal {
+            skip_cluster(out, &chain, &nat.cluster);
+        }
+        select(out, &chain, &rule.service, &chain_name("vip", rule.vip));
+    }
+    chain
+}
+
 /// The main table has only the VIP's network, and may route that to another VIP's tunnel.
 fn route(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, mark: u8) {
     let tunnel = &chain_name("tunnel", rule.vip);
     if out.declare(tunnel) {
-        out.add(
-            tunnel,
-            &[Put(One, &u32::from(mark).to_ne_bytes()), SetMark(One), Do(Verdict::Accept)],
-        );
+        let mark = u32::from(mark).to_ne_bytes();
+        out.add(tunnel, &[Put(One, &mark), SetMark(One), Do(Verdict::Accept)]);
     }
+
     let service = &format!("route-{}", rule.name);
     if out.declare(service) {
         skip_cluster(out, service, &nat.cluster);
         select(out, service, &rule.service, tunnel);
     }
+
+    let pod = octets(pod);
+    let is_from_pod = [out.source(), equals(&pod)];
     out.attach(ROUTING, Hook::PreroutingLast);
-    out.join(
-        ROUTING,
-        &[&[out.source(), equals(&octets(pod))], &IS_OUTBOUND, &[Do(Verdict::Jump(service))]],
-    );
+    out.join(ROUTING, &[&is_from_pod, &IS_OUTBOUND, &[Do(Verdict::Jump(service))]]);
 }
 
 /// NAT keeps a port that is in its range and free.
 fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
-    let (chain, address, v4) = (&chain_name("vip", vip), &octets(vip), out.v4);
+    let chain = &chain_name("vip", vip);
+    let address = &octets(vip);
+    let v4 = out.v4;
+
     for (port, kind) in &ports.listed {
         let (ListedPort::Balanced(pod) | ListedPort::Tracked(pod)) = *kind else { continue };
-        let (pod, port) = (&octets(pod), &[port.to_be_bytes(); 2]);
+        let pod = &octets(pod);
+        let port = &[port.to_be_bytes(); 2];
         let matches = &[&[out.source(), equals(pod)][..], &IS_UDP, &port_within(0, port)].concat();
+
         if matches!(kind, ListedPort::Tracked(_)) {
             out.join(chain, &[matches, &source_nat(v4, address, port)]);
-            continue;
+        } else {
+            // Translating the Pod to itself only forestalls masquerading.
+            let set_mark = [Put(One, &REWRITTEN), SetConnectionMark(One)];
+            out.join(chain, &[matches, &set_mark, &source_nat(v4, pod, port)]);
+            rewrite_source(out, matches, address);
         }
-        // Translating the Pod to itself only forestalls masquerading.
-        out.join(
-            chain,
-            &[matches, &[Put(One, &REWRITTEN), SetConnectionMark(One)], &source_nat(v4, pod, port)],
-        );
-        let (offset, length) = if v4 { (12, 4) } else { (8, 16) };
-        let rewrite = [Put(One, address), SetHeader { v4, offset, length, is_address: true }];
-        out.attach(STATELESS, Hook::AfterSourceNat);
-        out.join(
-            STATELESS,
-            &[matches, &[Track(ConntrackKey::Mark, One), equals(&REWRITTEN)], &rewrite],
-        );
     }
+
     for (first, last) in &ports.kept {
         let range = &[first.to_be_bytes(), last.to_be_bytes()];
         out.join(chain, &[&IS_UDP, &port_within(0, range), &source_nat(v4, address, range)]);
     }
+}
+
+/// Sets the source address of marked connections after conntrack.
+fn rewrite_source(out: &mut Writer<'_>, matches: &[Expression<'_>], address: &[u8]) {
+    let v4 = out.v4;
+    let (offset, length) = if v4 { (12, 4) } else { (8, 16) };
+    let is_marked = [Track(ConntrackKey::Mark, One), equals(&REWRITTEN)];
+    let rewrite = [Put(One, address), SetHeader { v4, offset, length, is_address: true }];
+
+    out.attach(STATELESS, Hook::AfterSourceNat);
+    out.join(STATELESS, &[matches, &is_marked, &rewrite]);
 }
 
 fn source_nat<'a>(
@@ -125,22 +142,33 @@ fn source_nat<'a>(
 /// NAT takes one port range, so a hash spreads connections over the runs of blocks. It covers only the source, which
 /// keeps the mapping independent of the destination (RFC 4787 §4.1).
 fn translate(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
-    let (chain, address, slots) = (&chain_name("vip", vip), octets(vip), blocks.len() as u32);
-    let (length, mut covered) = (address.len() as u32, 0);
+    let chain = &chain_name("vip", vip);
+    if blocks.is_empty() {
+        out.add(chain, &[Count, Do(Verdict::Drop)]);
+        return;
+    }
+
+    let address = octets(vip);
+    let length = address.len() as u32;
+    let slots = blocks.len() as u32;
     let hash = [
         out.source(),
         Segment { offset: 0, length: 2, to: Word(length / 4) },
         Hash { from: One, length: length + 4, seed: 1, slots },
     ];
+
+    let mut covered = 0;
     for (first, last) in consecutive_ranges(blocks) {
         covered += u32::from(last - first) + 1;
         // The kernel compares bytes, which orders numbers below 256 correctly in either byte order.
         let limit = covered.to_ne_bytes();
-        let share = [&hash[..], &[Compare(One, Comparison::Less, &limit)]].concat();
-        let share = if covered < slots { &share[..] } else { &[] };
-        out.join(chain, &[share, &source_nat(out.v4, &address, &[[first, 0], [last, u8::MAX]])]);
-    }
-    if blocks.is_empty() {
-        out.add(chain, &[Count, Do(Verdict::Drop)]);
+        let ports = [[first, 0], [last, u8::MAX]];
+        let nat = source_nat(out.v4, &address, &ports);
+
+        if covered < slots {
+            out.join(chain, &[&hash, &[Compare(One, Comparison::Less, &limit)], &nat]);
+        } else {
+            out.add(chain, &nat);
+        }
     }
 }

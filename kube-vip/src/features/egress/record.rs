@@ -33,18 +33,23 @@ pub(super) fn key(node: &str, instance: &str) -> String {
 /// The node's name and claim.
 pub(super) fn parse(text: &str) -> Option<(String, PortClaim)> {
     let Record { node, tunnels, active, draining } = serde_json::from_str(text).ok()?;
-    let blocks = |runs: Vec<(u8, u8)>| {
-        runs.into_iter().flat_map(|(first, last)| first..=last).take(256).collect()
-    };
-    let [active, draining] =
-        [active, draining].map(|all| all.into_iter().map(|(vip, it)| (vip, blocks(it))).collect());
-    Some((node, PortClaim { tunnels, active, draining }))
+    Some((node, PortClaim { tunnels, active: unpack(active), draining: unpack(draining) }))
+}
+
+fn unpack(all: Runs) -> BTreeMap<IpAddr, Blocks> {
+    let mut unpacked = BTreeMap::new();
+    for (vip, runs) in all {
+        let blocks = runs.into_iter().flat_map(|(first, last)| first..=last);
+        unpacked.insert(vip, blocks.take(256).collect());
+    }
+    unpacked
+}
+
+fn pack(all: &BTreeMap<IpAddr, Blocks>) -> Runs {
+    all.iter().map(|(vip, blocks)| (*vip, consecutive_ranges(blocks))).collect()
 }
 
 pub(super) fn format(node: &str, claim: &PortClaim) -> String {
-    let pack = |all: &BTreeMap<IpAddr, Blocks>| {
-        all.iter().map(|(vip, it)| (*vip, consecutive_ranges(it))).collect()
-    };
     let record = Record {
         node: node.to_owned(),
         tunnels: claim.tunnels,

@@ -62,27 +62,25 @@ const ICMP6: Icmp = Icmp { protocol: 58, echo_reply: 129, errors: &[1, 2, 3, 4] 
 
 pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, policy: &Policy) {
     let v4 = out.v4;
-    for (vip, relay) in relays.iter().filter(|it| it.0.is_ipv4() == v4) {
+    for (vip, relay) in relays.iter().filter(|(vip, _)| vip.is_ipv4() == v4) {
         if out.declare(ENTRY) {
-            // Pods on other nodes may use the same peer and protocol as a local one.
-            out.join(ENTRY, &[&is_portless(out), &[Do(Jump(PORTLESS))]]);
-            out.add(
-                ENTRY,
-                &[
-                    Track(ConntrackKey::State, One),
-                    Mask(One, &KNOWN),
-                    Compare(One, Different, &[0; 4]),
-                    Do(Accept),
-                ],
-            );
-            out.join(ENTRY, &[&IS_SYN, &[Do(Accept)]]);
-            out.add(
-                ENTRY,
-                &[Load(Meta::InputInterface, One), equals(&LOOPBACK.to_ne_bytes()), Do(Accept)],
-            );
+            accept_local_traffic(out);
         }
         classify(out, *vip, relay, policy.ports.get(vip).unwrap_or(&FixedPorts::default()));
     }
+}
+
+fn accept_local_traffic(out: &mut Writer<'_>) {
+    // Pods on other nodes may use the same peer and protocol as a local one.
+    out.join(ENTRY, &[&is_portless(out), &[Do(Jump(PORTLESS))]]);
+
+    let is_known =
+        [Track(ConntrackKey::State, One), Mask(One, &KNOWN), Compare(One, Different, &[0; 4])];
+    out.join(ENTRY, &[&is_known, &[Do(Accept)]]);
+    out.join(ENTRY, &[&IS_SYN, &[Do(Accept)]]);
+
+    let loopback = LOOPBACK.to_ne_bytes();
+    out.add(ENTRY, &[Load(Meta::InputInterface, One), equals(&loopback), Do(Accept)]);
 }
 
 pub(super) fn icmp(out: &Writer<'_>) -> Icmp {
@@ -91,27 +89,35 @@ pub(super) fn icmp(out: &Writer<'_>) -> Icmp {
 
 fn classify(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts) {
     let [chain, ports, echo, errors, others] =
-        &["vip", "ports", "echo", "errors", "others"].map(|it| chain_name(it, vip));
+        &["vip", "ports", "echo", "errors", "others"].map(|kind| chain_name(kind, vip));
     let icmp = icmp(out);
     let protocol = Load(Meta::Transport, One);
+
     out.add(ENTRY, &[out.destination(), equals(&octets(vip)), Do(Goto(chain))]);
     for number in WITH_PORTS {
         out.add(chain, &[protocol, equals(&[number]), Do(Goto(ports))]);
     }
     out.add(chain, &[protocol, Compare(One, Different, &[icmp.protocol]), Do(Goto(others))]);
-    for (kind, target) in
-        icmp.errors.iter().map(|it| (*it, errors)).chain([(icmp.echo_reply, echo)])
-    {
-        out.add(chain, &[transport(0, 1), equals(&[kind]), Do(Goto(target))]);
+    for kind in icmp.errors {
+        out.add(chain, &[transport(0, 1), equals(&[*kind]), Do(Goto(errors))]);
     }
+    out.add(chain, &[transport(0, 1), equals(&[icmp.echo_reply]), Do(Goto(echo))]);
+
     by_port(out, ports, relay, fixed);
-    to_node(out, ports, &[&IS_UDP[..], &port_within(2, &FIXED_PORTS)].concat(), None);
+    to_node(out, ports, &is_udp_to_fixed_port(), None);
     drop_usable(out, ports, 2);
+
     by_block(out, echo, 4, relay);
     drop_usable(out, echo, 4);
+
     by_quoted_port(out, errors, &icmp, relay, fixed);
     out.add(errors, &[Do(Goto(others))]);
+
     to_all(out, others, vip, relay);
+}
+
+fn is_udp_to_fixed_port() -> Vec<Expression<'static>> {
+    [&IS_UDP[..], &port_within(2, &FIXED_PORTS)].concat()
 }
 
 pub(super) fn by_port(out: &mut Writer<'_>, chain: &str, relay: &Relay, fixed: &FixedPorts) {
@@ -123,9 +129,10 @@ pub(super) fn by_port(out: &mut Writer<'_>, chain: &str, relay: &Relay, fixed: &
         }
         out.join(chain, &[&matches, &[Do(Accept)]]);
     }
+
     by_block(out, chain, 2, relay);
     if fixed.holder.is_some() {
-        to_node(out, chain, &[&IS_UDP[..], &port_within(2, &FIXED_PORTS)].concat(), fixed.holder);
+        to_node(out, chain, &is_udp_to_fixed_port(), fixed.holder);
     }
 }
 
@@ -140,14 +147,17 @@ pub(super) fn by_quoted_port(
     let has_no_options = [transport(8, 1), equals(&[0x45])];
     let is_fragment = [transport(8 + 6, 1), equals(&[44])];
     // The condition of each layout, with the offsets of the protocol number and the transport header.
-    let layouts: &[(&[Expression<'_>], u32, u32)] = match out.v4 {
-        true => &[(&has_no_options, 8 + 9, 8 + 20)],
-        false => &[(&[], 8 + 6, 8 + 40), (&is_fragment, 8 + 40, 8 + 48)],
+    let layouts: &[(&[Expression<'_>], u32, u32)] = if out.v4 {
+        &[(&has_no_options, 8 + 9, 8 + 20)]
+    } else {
+        &[(&[], 8 + 6, 8 + 40), (&is_fragment, 8 + 40, 8 + 48)]
     };
+
     for &(condition, protocol, start) in layouts {
-        for (number, offset) in
-            WITH_PORTS.map(|number| (number, start)).into_iter().chain([(icmp.protocol, start + 4)])
-        {
+        let source_ports = WITH_PORTS.map(|number| (number, start));
+        let echo_id = (icmp.protocol, start + 4);
+
+        for (number, offset) in source_ports.into_iter().chain([echo_id]) {
             let target = &format!("{chain}-{offset}");
             if out.declare(target) {
                 by_block(out, target, offset, relay);
@@ -172,7 +182,8 @@ pub(super) fn by_block(out: &mut Writer<'_>, chain: &str, offset: u32, relay: &R
 }
 
 fn drop_usable(out: &mut Writer<'_>, chain: &str, offset: u32) {
-    for (first, last) in consecutive_ranges(&(0..=u8::MAX).filter(|it| is_usable(*it)).collect()) {
+    let usable = (0..=u8::MAX).filter(|block| is_usable(*block)).collect();
+    for (first, last) in consecutive_ranges(&usable) {
         to_node(out, chain, &port_within(offset, &[[first, 0], [last, u8::MAX]]), None);
     }
 }
@@ -211,8 +222,12 @@ fn to_all(out: &mut Writer<'_>, chain: &str, vip: IpAddr, relay: &Relay) {
 
 pub(super) fn is_portless(out: &Writer<'_>) -> Vec<Expression<'static>> {
     let icmp: &[u8] = if out.v4 { &[ICMP4.protocol] } else { &[ICMP6.protocol] };
-    let differs = |protocol| [Load(Meta::Transport, One), Compare(One, Different, protocol)];
-    WITH_PORTS.chunks(1).chain([icmp]).flat_map(differs).collect()
+
+    let mut matches = Vec::new();
+    for protocol in WITH_PORTS.chunks(1).chain([icmp]) {
+        matches.extend([Load(Meta::Transport, One), Compare(One, Different, protocol)]);
+    }
+    matches
 }
 
 /// Matches a packet and lowers its TTL, so that neither it nor a copy matches again on any node.

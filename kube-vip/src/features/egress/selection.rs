@@ -25,31 +25,32 @@ pub(super) fn match_other_mac(
     mac: Option<Mac>,
     verdict: Verdict<'_>,
 ) {
-    if let Some(mac) = mac {
+    if let Some(Mac(mac)) = mac {
         let ethernet = libc::ARPHRD_ETHER.to_ne_bytes();
-        let is_other = [SourceMac(One), Compare(One, Comparison::Different, &mac.0)];
-        out.join(
-            chain,
-            &[&[Load(Meta::InputType, One), equals(&ethernet)], &is_other, &[Count, Do(verdict)]],
-        );
+        let is_ethernet = [Load(Meta::InputType, One), equals(&ethernet)];
+        let is_other = [SourceMac(One), Compare(One, Comparison::Different, &mac)];
+        out.join(chain, &[&is_ethernet, &is_other, &[Count, Do(verdict)]]);
     }
 }
 
 /// Sends the selected connections to the chain `target`, and returns for the others.
 pub(super) fn select(out: &mut Writer<'_>, chain: &str, service: &EgressService, target: &str) {
-    let ports = &format!("{chain}.ports");
     if let Some(server) = service.api_server.filter(|address| address.is_ipv4() == out.v4) {
         let original = if out.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
         out.add(chain, &[Track(original, One), equals(&octets(server)), Do(Verdict::Return)]);
     }
     match_networks(out, chain, out.destination(), &service.denied, Verdict::Return);
+
+    let ports = &format!("{chain}.ports");
     let next = Verdict::Goto(if service.ports.is_empty() { target } else { ports });
     match_networks(out, chain, out.destination(), &service.allowed, next);
     if service.allowed.is_empty() {
         out.add(chain, &[Do(next)]);
     }
+
     for (protocol, port) in &service.ports {
-        let (protocol, port) = ([*protocol as u8], port.to_be_bytes());
+        let protocol = [*protocol as u8];
+        let port = port.to_be_bytes();
         let matches =
             [Load(Meta::Transport, One), equals(&protocol), transport(2, 2), equals(&port)];
         out.join(ports, &[&matches, &[Do(Verdict::Goto(target))]]);

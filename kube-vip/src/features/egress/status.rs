@@ -23,17 +23,17 @@ pub struct EgressStatus {
 
 pub(super) fn render(out: &mut String, all: &[EgressStatus], style: Style) {
     let mut table = Table::new(&["EGRESS", "SOURCE", "LOCAL PODS", "PORTS", "STATE"]);
-    for it in all {
-        let state = match &it.error {
+    for source in all {
+        let state = match &source.error {
             Some(error) => not_ready(error),
-            None if it.pods.is_empty() => Cell::plain("idle"),
+            None if source.pods.is_empty() => Cell::plain("idle"),
             None => ready("active"),
         };
         table.row([
-            Cell::plain(&it.service),
-            Cell::plain(it.address.to_string()),
-            Cell::plain(it.pods.len().to_string()),
-            Cell::plain(it.ports.to_string()),
+            Cell::plain(&source.service),
+            Cell::plain(source.address.to_string()),
+            Cell::plain(source.pods.len().to_string()),
+            Cell::plain(source.ports.to_string()),
             state,
         ]);
     }

@@ -18,16 +18,20 @@ const DROPPED: &str = "dropped";
 pub(super) fn write(out: &mut Writer<'_>, strict: &Strict) {
     let v4 = out.v4;
     let pods: Vec<_> = strict.pods.iter().filter(|(address, _)| address.is_ipv4() == v4).collect();
-    if pods.is_empty() && strict.held.iter().all(|network| network.addr().is_ipv4() != v4) {
+    let has_held_networks = strict.held.iter().any(|network| network.addr().is_ipv4() == v4);
+    if pods.is_empty() && !has_held_networks {
         return;
     }
+
     // The node's own packets may come from an address in the Pod network.
     out.add(ENTRY, &[Load(Meta::InputInterface, Register::One), equals(&[0; 4]), Do(Accept)]);
     skip_cluster(out, ENTRY, &strict.cluster);
+
     for (address, pod) in pods {
         let chain = &chain_name("pod", *address);
         out.add(ENTRY, &[out.source(), equals(&octets(*address)), Do(Goto(chain))]);
         match_other_mac(out, chain, pod.mac, Goto(UNKNOWN));
+
         for (name, service) in &pod.services {
             let selection = &format!("service-{name}");
             if out.declare(selection) {
@@ -36,6 +40,7 @@ pub(super) fn write(out: &mut Writer<'_>, strict: &Strict) {
             out.add(chain, &[Do(Jump(selection))]);
         }
     }
+
     out.add(ENTRY, &[Do(Goto(UNKNOWN))]);
     out.join(UNKNOWN, &[&UNLESS_EXPIRED, &[Do(Goto(HELD))]]);
     match_networks(out, HELD, out.source(), &strict.held, Goto(DROPPED));

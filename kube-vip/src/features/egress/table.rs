@@ -39,23 +39,21 @@ impl Tables {
 
     /// Whether either table exists.
     pub(super) fn exist(&self, filter: &Filter) -> bool {
-        ip_tables(&self.name).iter().any(|it| filter.has(*it).unwrap_or(false))
+        ip_tables(&self.name).iter().any(|table| filter.has(*table).unwrap_or(false))
     }
 
     /// Whether a table has been deleted, as by `nft flush ruleset`.
     pub(super) fn are_lost(&self, filter: &Filter) -> bool {
-        ip_tables(&self.name)
-            .iter()
-            .zip(&self.chains)
-            .any(|(table, chains)| chains.is_some() && !filter.has(*table).unwrap_or(false))
+        self.written().any(|table| !filter.has(table).unwrap_or(false))
+    }
+
+    fn written(&self) -> impl Iterator<Item = Table<'_>> {
+        let tables = ip_tables(&self.name).into_iter().zip(&self.chains);
+        tables.filter(|(_, chains)| chains.is_some()).map(|(table, _)| table)
     }
 
     pub(super) fn refresh(&self, filter: &Filter) -> Result<(), NetfilterError> {
-        for (table, _) in ip_tables(&self.name)
-            .into_iter()
-            .zip(&self.chains)
-            .filter(|(_, chains)| chains.is_some())
-        {
+        for table in self.written() {
             let mut batch = Batch::new();
             expiry::refresh(&mut batch, table, self.lifetime);
             filter.change(batch)?;
@@ -68,7 +66,8 @@ impl Tables {
         if !self.exist(filter) {
             return Ok(false);
         }
-        self.write(filter, |_| ()).map(|()| true)
+        self.write(filter, |_| ())?;
+        Ok(true)
     }
 
     /// Replaces all rules atomically. A table without rules is deleted.
@@ -78,9 +77,14 @@ impl Tables {
         rules: impl Fn(&mut Writer<'_>),
     ) -> Result<(), NetfilterError> {
         for (table, known) in ip_tables(&self.name).into_iter().zip(&mut self.chains) {
-            let (exists, mut batch) = (filter.has(table)?, Batch::new());
-            let old = known.take().filter(|_| exists).unwrap_or_default();
+            let exists = filter.has(table)?;
+            let mut old = known.take().unwrap_or_default();
+            if !exists {
+                old.clear();
+            }
+
             // The base chain stays where possible, since a packet can miss both an old and a new one.
+            let mut batch = Batch::new();
             if old.is_empty() {
                 if exists {
                     batch.delete_table(table);
@@ -90,18 +94,19 @@ impl Tables {
                 expiry::add_set(&mut batch, table);
             }
             expiry::refresh(&mut batch, table, self.lifetime);
-            old.iter().for_each(|chain| batch.empty_chain(table, chain));
-            let mut writer = Writer {
-                batch,
-                table,
-                chains: BTreeSet::new(),
-                v4: table.family == Family::Ipv4,
-                has_dup: false,
-            };
+            for chain in &old {
+                batch.empty_chain(table, chain);
+            }
+
+            let v4 = table.family == Family::Ipv4;
+            let mut writer = Writer { batch, table, chains: BTreeSet::new(), v4, has_dup: false };
             rules(&mut writer);
             let Writer { mut batch, chains, .. } = writer;
+
             if !chains.is_empty() {
-                old.difference(&chains).for_each(|chain| batch.delete_chain(table, chain));
+                for chain in old.difference(&chains) {
+                    batch.delete_chain(table, chain);
+                }
                 filter.change(batch)?;
                 *known = Some(chains);
             } else if exists {
@@ -129,10 +134,11 @@ pub(super) fn write_ingress(
     } else if devices.is_empty() {
         return Ok(());
     }
+
     if !devices.is_empty() {
+        let devices: Vec<&str> = devices.iter().map(String::as_str).collect();
         writer.batch.add_table(table, false);
-        writer
-            .attach(ENTRY, Hook::Ingress(&devices.iter().map(String::as_str).collect::<Vec<_>>()));
+        writer.attach(ENTRY, Hook::Ingress(&devices));
         rules(&mut writer);
     }
     filter.change(writer.batch)
@@ -213,8 +219,8 @@ pub(super) fn port_within(offset: u32, [first, last]: &[[u8; 2]; 2]) -> [Express
 
 pub(super) fn octets(address: IpAddr) -> Vec<u8> {
     match address {
-        IpAddr::V4(it) => it.octets().to_vec(),
-        IpAddr::V6(it) => it.octets().to_vec(),
+        IpAddr::V4(v4) => v4.octets().to_vec(),
+        IpAddr::V6(v6) => v6.octets().to_vec(),
     }
 }
 
@@ -226,5 +232,6 @@ pub(super) fn chain_name(prefix: &str, address: IpAddr) -> String {
 /// The first and last block of each consecutive run.
 pub(super) fn consecutive_ranges(blocks: &Blocks) -> Vec<(u8, u8)> {
     let sorted: Vec<u8> = blocks.iter().copied().collect();
-    sorted.chunk_by(|one, next| next - one == 1).map(|run| (run[0], run[run.len() - 1])).collect()
+    let runs = sorted.chunk_by(|one, next| next - one == 1);
+    runs.map(|run| (run[0], run[run.len() - 1])).collect()
 }

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::interface::{Feature, Registration, Startup, register};
+use super::send_if_changed;
 use crate::drivers::{Driver, Outcome, Transition};
 use crate::plan::stranded_services;
 use crate::status::Code;
@@ -39,7 +40,7 @@ impl Driver for FollowPods {
                 stranded.insert(name, Arc::clone(&service.uid));
             }
         }
-        self.stranded.send_if_modified(|known| std::mem::replace(known, stranded) != *known);
+        send_if_changed(&self.stranded, stranded);
     }
 }
 

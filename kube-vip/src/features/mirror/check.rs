@@ -9,14 +9,10 @@ use crate::view::Link;
 /// Why traffic cannot be mirrored as configured.
 pub fn mirror_error(config: &Config, links: &BTreeMap<String, Link>) -> Option<String> {
     let Mirror { source, target } = config.mirror.as_ref()?;
-    let find = |name| links.get(name).or_else(|| links.get(primary_name(name, links)?));
-    let cause = match (find(source), find(target)) {
+    let cause = match (find_link(source, links), find_link(target, links)) {
         (None, _) => missing_interface(source, links),
         (_, None) => missing_interface(target, links),
-        (Some(from), Some(to))
-            if [Some(to.index), to.parent].contains(&Some(from.index))
-                || from.controller == Some(to.index) =>
-        {
+        (Some(from), Some(to)) if would_loop(from, to) => {
             format!(
                 "copies sent to {target} would pass {source} again; choose a separate interface"
             )
@@ -24,4 +20,14 @@ pub fn mirror_error(config: &Config, links: &BTreeMap<String, Link>) -> Option<S
         _ => return None,
     };
     Some(format!("mirror_dest_interface: {cause}"))
+}
+
+fn find_link<'a>(name: &str, links: &'a BTreeMap<String, Link>) -> Option<&'a Link> {
+    links.get(name).or_else(|| links.get(primary_name(name, links)?))
+}
+
+fn would_loop(source: &Link, target: &Link) -> bool {
+    target.index == source.index
+        || target.parent == Some(source.index)
+        || source.controller == Some(target.index)
 }

@@ -25,7 +25,8 @@ use crate::linux::tc_filters;
 pub(super) const REGISTRATION: Registration = register::<MirrorFilters>("mirror");
 
 /// The node IDs of our `u32` filters. The second records that the qdisc is ours too.
-const NODES: [u16; 2] = [0x6b6, 0x6b7];
+const NODE: u16 = 0x6b6;
+const NODE_WITH_QDISC: u16 = 0x6b7;
 
 /// The mirror filters of one instance.
 pub struct MirrorFilters {
@@ -46,38 +47,53 @@ impl MirrorFilters {
 
     /// Installs the `wanted` mirror, and removes any other from the `uplinks`. An audit restores deleted filters.
     pub async fn apply(&mut self, wanted: Option<Mirror>, uplinks: BTreeSet<u32>, is_audit: bool) {
-        let is_lost = |it: Mirror| {
-            is_audit && [true, false].iter().any(|ingress| self.find(it.source, *ingress).is_none())
-        };
-        if self.installed == wanted && self.checked == uplinks && !wanted.is_some_and(is_lost) {
+        if self.installed == wanted && self.checked == uplinks && !(is_audit && self.is_lost()) {
             return;
         }
-        let sources = self.installed.into_iter().chain(wanted).map(|it| it.source);
-        let stale: BTreeSet<u32> =
-            uplinks.difference(&self.checked).copied().chain(sources).collect();
-        let mut result = self.remove(stale).await.map(drop);
-        if let (Some(mirror), Ok(())) = (wanted, &result) {
-            result = self.add(mirror).await;
-        }
+
+        let mut stale: BTreeSet<u32> = uplinks.difference(&self.checked).copied().collect();
+        stale.extend(self.installed.map(|mirror| mirror.source));
+        stale.extend(wanted.map(|mirror| mirror.source));
+        let result = self.replace(stale, wanted).await;
+
         let error = result.err().map(|error| format!("mirror_dest_interface: {error:#}"));
-        if let Some(error) = error.as_ref().filter(|_| error != self.error) {
+        if error != self.error
+            && let Some(error) = &error
+        {
             tracing::warn!("{error}");
         }
-        (self.installed, self.checked, self.error) = (wanted, uplinks, error);
+
+        self.installed = wanted;
+        self.checked = uplinks;
+        self.error = error;
+    }
+
+    fn is_lost(&self) -> bool {
+        let Some(Mirror { source, .. }) = self.installed else { return false };
+        self.find(source, true).is_none() || self.find(source, false).is_none()
+    }
+
+    async fn replace(&self, stale: BTreeSet<u32>, wanted: Option<Mirror>) -> Result<()> {
+        self.remove(stale).await?;
+        if let Some(mirror) = wanted {
+            self.add(mirror).await?;
+        }
+        Ok(())
     }
 
     /// Removes the filters from these interfaces, and returns whether there were any.
     pub async fn remove(&self, interfaces: BTreeSet<u32>) -> Result<bool> {
         let mut found = false;
-        for (index, ingress) in interfaces.into_iter().flat_map(|it| [(it, true), (it, false)]) {
-            let Some(node) = self.find(index, ingress) else { continue };
-            Requests::open()?
-                .change("delete a mirror filter", DelTrafficFilter(self.message(index, ingress)), 0)
-                .await?;
-            if node == NODES[1] {
-                delete_clsact(index).await?;
+        for index in interfaces {
+            for ingress in [true, false] {
+                let Some(node) = self.find(index, ingress) else { continue };
+                let message = DelTrafficFilter(self.message(index, ingress));
+                Requests::open()?.change("delete a mirror filter", message, 0).await?;
+                if node == NODE_WITH_QDISC {
+                    delete_clsact(index).await?;
+                }
+                found = true;
             }
-            found = true;
         }
         Ok(found)
     }
@@ -88,26 +104,19 @@ impl MirrorFilters {
     }
 
     async fn add(&self, Mirror { source, target }: Mirror) -> Result<()> {
-        let (requests, mut qdisc) =
-            (Requests::open()?, TcMessage::with_index(source.cast_signed()));
-        (qdisc.header.parent, qdisc.header.handle) =
-            (TcHandle::CLSACT, TcHandle { major: 0xffff, minor: 0 });
-        qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
-        let is_ours = match requests
-            .change("add a clsact qdisc", NewQueueDiscipline(qdisc), NLM_F_CREATE | NLM_F_EXCL)
-            .await
-        {
-            Err(error) if error.errno() == Some(libc::EEXIST) => false,
-            result => result.map(|()| true)?,
-        };
+        let requests = Requests::open()?;
+        let is_qdisc_ours = add_clsact(&requests, source).await?;
+        let node = if is_qdisc_ours { NODE_WITH_QDISC } else { NODE };
+
         for ingress in [true, false] {
             // An ingress qdisc lists its filters for both directions.
             ensure!(
                 self.find(source, ingress).is_none(),
                 "an ingress qdisc prevents mirroring outgoing traffic; delete it with `tc qdisc del`, and restart the agent"
             );
+
             let mut filter = self.message(source, ingress);
-            filter.header.handle.minor = NODES[usize::from(is_ours)];
+            filter.header.handle.minor = node;
             filter.attributes =
                 vec![TcAttribute::Kind("u32".to_owned()), TcAttribute::Options(copy_all(target))];
             requests
@@ -120,11 +129,10 @@ impl MirrorFilters {
 
     /// The node ID of the instance's filter.
     fn find(&self, index: u32, ingress: bool) -> Option<u16> {
-        let filters = tc_filters::list(index, ingress).ok()?.into_iter();
-        filters
-            .filter(|it| it.priority == self.priority)
-            .map(|it| (it.handle & 0xfff) as u16)
-            .find(|it| NODES.contains(it))
+        let filters = tc_filters::list(index, ingress).ok()?;
+        let own = filters.into_iter().filter(|filter| filter.priority == self.priority);
+        let mut nodes = own.map(|filter| (filter.handle & 0xfff) as u16);
+        nodes.find(|node| [NODE, NODE_WITH_QDISC].contains(node))
     }
 
     fn message(&self, index: u32, ingress: bool) -> TcMessage {
@@ -137,18 +145,40 @@ impl MirrorFilters {
     }
 }
 
+/// Returns false if the interface has one already.
+async fn add_clsact(requests: &Requests, index: u32) -> Result<bool> {
+    let mut qdisc = TcMessage::with_index(index.cast_signed());
+    qdisc.header.parent = TcHandle::CLSACT;
+    qdisc.header.handle = TcHandle { major: 0xffff, minor: 0 };
+    qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
+
+    let message = NewQueueDiscipline(qdisc);
+    match requests.change("add a clsact qdisc", message, NLM_F_CREATE | NLM_F_EXCL).await {
+        Ok(()) => Ok(true),
+        Err(error) if error.errno() == Some(libc::EEXIST) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// `u32 match u32 0 0 action mirred egress mirror dev TARGET continue`: later filters still see the packet.
 fn copy_all(target: u32) -> Vec<TcOption> {
-    let (mut selector, mut mirror, mut action) =
-        (TcU32Selector::default(), TcMirror::default(), TcAction::default());
-    (selector.flags, selector.nkeys, selector.keys) =
-        (TcU32SelectorFlags::Terminal, 1, vec![TcU32Key::default()]);
-    (mirror.generic.action, mirror.eaction, mirror.ifindex) =
-        (TcActionType::Unspec, TcMirrorActionType::EgressMirror, target);
+    let mut selector = TcU32Selector::default();
+    selector.flags = TcU32SelectorFlags::Terminal;
+    selector.nkeys = 1;
+    selector.keys = vec![TcU32Key::default()];
+
+    let mut mirror = TcMirror::default();
+    mirror.generic.action = TcActionType::Unspec;
+    mirror.eaction = TcMirrorActionType::EgressMirror;
+    mirror.ifindex = target;
+
     let options = vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror))];
+    let mut action = TcAction::default();
     action.attributes =
         vec![TcActionAttribute::Kind("mirred".to_owned()), TcActionAttribute::Options(options)];
-    [TcFilterU32Option::Selector(selector), TcFilterU32Option::Action(vec![action])]
-        .map(TcOption::U32)
-        .into()
+
+    vec![
+        TcOption::U32(TcFilterU32Option::Selector(selector)),
+        TcOption::U32(TcFilterU32Option::Action(vec![action])),
+    ]
 }

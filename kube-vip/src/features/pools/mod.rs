@@ -26,14 +26,17 @@ impl Feature for Pools {
 
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let services = self.0.services.borrow().clone().unwrap_or_default();
+
         let mut report = PoolsStatus::default();
-        if let Some(policy) =
-            self.0.policy.borrow().as_ref().filter(|_| applied.selection.is_none())
+        if applied.selection.is_none()
+            && let Some(policy) = &*self.0.policy.borrow()
         {
-            let used = services.values().flat_map(|it| &it.ingress).filter_map(Ingress::address);
+            let ingress = services.values().flat_map(|service| &service.ingress);
+            let used = ingress.filter_map(Ingress::address);
             report.usage = policy.usage(&used.collect());
             report.problems = policy.problems.iter().map(Condition::from).collect();
         }
+
         status.warnings.extend(report.problems.iter().map(Condition::summary));
         report.add_to(status);
     }
@@ -65,6 +68,10 @@ impl Feature for Pools {
 }
 
 fn samples(status: &Status, value: fn(&PoolUsage) -> f64) -> Vec<Sample> {
-    let sample = |pool: &PoolUsage| (vec![pool.name.clone(), pool.family.clone()], value(pool));
-    PoolsStatus::of(status).usage.iter().map(sample).collect()
+    let mut samples = Vec::new();
+    for pool in &PoolsStatus::of(status).usage {
+        let labels = vec![pool.name.clone(), pool.family.clone()];
+        samples.push((labels, value(pool)));
+    }
+    samples
 }

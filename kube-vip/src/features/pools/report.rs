@@ -21,14 +21,17 @@ impl Report for PoolsStatus {
 pub(super) fn render(out: &mut String, pools: &[PoolUsage], style: Style) {
     let mut table = Table::new(&["POOL", "SOURCE", "FAMILY", "ASSIGNS", "USED", "FREE"]);
     for pool in pools {
-        let free = u32::try_from(pool.size.saturating_sub(pool.used));
+        let free = match u32::try_from(pool.size.saturating_sub(pool.used)) {
+            Ok(count) => count.to_string(),
+            Err(_) => "billions".to_owned(),
+        };
         table.row([
             Cell::plain(&pool.name),
             Cell::plain(&pool.source),
             Cell::plain(&pool.family),
             Cell::plain(if pool.auto_assign { "automatically" } else { "on request" }),
             Cell::right(&pool.used),
-            Cell::right(&free.map_or_else(|_| "billions".to_owned(), |it| it.to_string())),
+            Cell::right(&free),
         ]);
     }
     table.print(out, style);

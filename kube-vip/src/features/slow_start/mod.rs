@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use futures_util::future::OptionFuture;
 use kube_vip_kubernetes::lease::LeaseName;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::drivers::Driver;
@@ -22,22 +22,26 @@ pub(super) struct SlowStart {
 
 impl Driver for SlowStart {}
 
+async fn wake_at_each_step(mut next_step: watch::Receiver<Option<Instant>>, wake: Arc<Notify>) {
+    let mut due = None;
+    loop {
+        let timer = OptionFuture::from(due.take().map(sleep_until));
+        tokio::select! {
+            Some(()) = timer => wake.notify_one(),
+            Ok(()) = next_step.changed() => due = *next_step.borrow(),
+            else => return,
+        }
+    }
+}
+
 impl Feature for SlowStart {
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         if startup.cluster.is_some() {
             return Ok(None);
         }
-        let ((next_step, mut changes), wake) = (watch::channel(None), Arc::clone(startup.wake));
-        tokio::spawn(async move {
-            let mut due = None;
-            loop {
-                tokio::select! {
-                    Some(()) = OptionFuture::from(due.take().map(sleep_until)) => wake.notify_one(),
-                    Ok(()) = changes.changed() => due = *changes.borrow(),
-                    else => return,
-                }
-            }
-        });
+
+        let (next_step, changes) = watch::channel(None);
+        tokio::spawn(wake_at_each_step(changes, Arc::clone(startup.wake)));
         Ok(Some(Self { started: Instant::now(), next_step }))
     }
 

@@ -20,9 +20,8 @@ impl Driver for Sublinks {
         outcome: &'a mut Outcome,
     ) -> Step<'a> {
         Box::pin(async {
-            for (link, error) in
-                Self::build(self, &transition.to.network, transition.is_audit).await
-            {
+            let errors = Self::build(self, &transition.to.network, transition.is_audit).await;
+            for (link, error) in errors {
                 outcome.events.extend(failure_events(&transition.config.network, &link, &error));
             }
         })
@@ -64,14 +63,17 @@ impl Feature for Sublinks {
 
 /// An event for each Service on the link.
 fn failure_events(network: &Network, link: &str, error: &str) -> impl Iterator<Item = Event> {
-    let clients = network
-        .dhcp
-        .values()
-        .filter(|client| client.macvlan.as_ref().is_some_and(|it| it.name == link));
-    let services = clients
-        .map(|client| &client.services)
-        .chain(network.vlans.get(link).map(|vlan| &vlan.services));
-    BTreeSet::from_iter(services.flatten().cloned()).into_iter().map(|(name, uid)| Event {
+    let mut services = BTreeSet::new();
+    for client in network.dhcp.values() {
+        if client.macvlan.as_ref().is_some_and(|macvlan| macvlan.name == link) {
+            services.extend(client.services.iter().cloned());
+        }
+    }
+    if let Some(vlan) = network.vlans.get(link) {
+        services.extend(vlan.services.iter().cloned());
+    }
+
+    services.into_iter().map(|(name, uid)| Event {
         about: Subject::Service { name, uid },
         warning: true,
         reason: "LinkFailed",

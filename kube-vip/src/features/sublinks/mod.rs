@@ -31,13 +31,12 @@ pub struct Sublinks {
 impl Sublinks {
     /// Creates the driver without changing the host.
     pub fn new(instance: &str) -> Self {
-        let (configured, errors, rules) = Default::default();
         Self {
             instance: instance.to_owned(),
             groups: LinkGroups::of(instance),
-            configured,
-            errors,
-            rules,
+            configured: BTreeMap::new(),
+            errors: BTreeMap::new(),
+            rules: None,
         }
     }
 
@@ -45,23 +44,21 @@ impl Sublinks {
     pub async fn build(&mut self, plan: &NetworkPlan, is_audit: bool) -> Vec<(String, String)> {
         self.configured.retain(|name, _| plan.links.contains_key(name));
         self.errors.retain(|name, _| plan.links.contains_key(name));
+
         if !plan.links.is_empty() && (is_audit || self.rules.is_none()) {
-            let result = rules::ensure(&self.instance, self.groups);
-            self.rules =
-                Some(result.map_err(|it| {
-                    format!("failed to filter IPv6 on macvlan and VLAN links: {it}")
-                }));
+            let result = rules::ensure(&self.instance, self.groups).map_err(|error| {
+                format!("failed to filter IPv6 on macvlan and VLAN links: {error}")
+            });
+            self.rules = Some(result);
         }
+
         let mut new_errors = Vec::new();
         for (name, link) in &plan.links {
-            let is_done = |(index, kind): &(u32, SublinkKind)| {
-                link.found == Some((*index, true)) && *kind == link.kind
-            };
-            if self.configured.get(name).is_some_and(is_done)
-                || !is_audit && self.errors.contains_key(name)
-            {
+            let awaits_audit = !is_audit && self.errors.contains_key(name);
+            if self.is_configured(name, link) || awaits_audit {
                 continue;
             }
+
             let before = self.errors.remove(name);
             if let Err(error) = self.set_up(name, link).await {
                 let error = format!("failed to set up {name}: {error:#}");
@@ -75,12 +72,18 @@ impl Sublinks {
         new_errors
     }
 
+    fn is_configured(&self, name: &str, link: &Sublink) -> bool {
+        let Some((index, kind)) = self.configured.get(name) else { return false };
+        link.found == Some((*index, true)) && *kind == link.kind
+    }
+
     async fn set_up(&mut self, name: &str, link: &Sublink) -> anyhow::Result<()> {
         let requests = Requests::open()?;
         let index = match link.found {
             Some((index, _)) => Some(index),
             None => netlink::create(&requests, name, link, self.groups).await?,
         };
+
         // `None` means that the link exists but the plan has not seen it yet.
         if let Some(index) = index {
             netlink::configure(&requests, index, &link.kind).await?;
@@ -101,6 +104,7 @@ impl Sublinks {
                 failed.push(name.clone());
             }
         }
+
         // The next build configures these again, and reports any error.
         self.configured.retain(|name, _| !failed.contains(name));
     }
@@ -115,7 +119,8 @@ impl Sublinks {
 
     /// Deletes all links and rules of the instance. Returns whether there were any links.
     pub async fn clear(&self) -> anyhow::Result<bool> {
-        let (requests, mut found) = (Requests::open()?, false);
+        let requests = Requests::open()?;
+        let mut found = false;
         for group in self.groups.all() {
             found |= netlink::delete_group(&requests, group).await?;
         }
@@ -125,6 +130,7 @@ impl Sublinks {
 
     /// The current errors, for status output.
     pub fn errors(&self) -> impl Iterator<Item = &String> {
-        self.errors.values().chain(self.rules.as_ref().and_then(|it| it.as_ref().err()))
+        let rules_error = self.rules.as_ref().and_then(|result| result.as_ref().err());
+        self.errors.values().chain(rules_error)
     }
 }

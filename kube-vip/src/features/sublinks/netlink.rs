@@ -36,19 +36,23 @@ pub(super) async fn create(
     groups: LinkGroups,
 ) -> anyhow::Result<Option<u32>> {
     let (module, message) = match &link.kind {
-        SublinkKind::Macvlan(it) => {
-            let builder = LinkMacVlan::new(name, link.parent, MacVlanMode::Bridge);
-            ("macvlan", builder.address(it.mac.into()).link_group(groups.macvlan).down().build())
+        SublinkKind::Macvlan(macvlan) => {
+            let builder = LinkMacVlan::new(name, link.parent, MacVlanMode::Bridge)
+                .address(macvlan.mac.into())
+                .link_group(groups.macvlan);
+            ("macvlan", builder.down().build())
         }
         SublinkKind::Vlan(id, _) => {
-            ("8021q", LinkVlan::new(name, link.parent, *id).link_group(groups.vlan).down().build())
+            let builder = LinkVlan::new(name, link.parent, *id).link_group(groups.vlan);
+            ("8021q", builder.down().build())
         }
     };
-    let Err(error) =
-        requests.change("create it", NewLink(message), NLM_F_CREATE | NLM_F_EXCL).await
-    else {
+
+    let result = requests.change("create it", NewLink(message), NLM_F_CREATE | NLM_F_EXCL).await;
+    let Err(error) = result else {
         return Ok(Some(if_nametoindex(name)?));
     };
+
     match error.errno() {
         Some(libc::EEXIST) if if_nametoindex(name).is_ok() => Ok(None),
         Some(libc::EEXIST) => {
@@ -72,21 +76,20 @@ pub(super) async fn configure(
 ) -> anyhow::Result<()> {
     // Replies leave by another interface, which strict filtering forbids. The larger of the two values counts.
     let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
-        .is_ok_and(|it| it.trim() != "0");
-    let (mut rp_filter, link) =
-        (if is_filtered { 2 } else { 0 }, || LinkUnspec::new_with_index(index));
+        .is_ok_and(|value| value.trim() != "0");
+    let mut rp_filter = if is_filtered { 2 } else { 0 };
+
     if let SublinkKind::Macvlan(macvlan) = kind {
         rp_filter = macvlan.rp_filter.unwrap_or(rp_filter);
         // Otherwise the node's own addresses would resolve to a MAC address that moves.
         set_ipv4_parameter(index, ARP_IGNORE, 1).context("failed to set arp_ignore")?;
-        let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
-        let message =
-            link().append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![mode])).build();
-        // This fails where IPv6 is disabled.
-        let _ = requests.change("disable its link-local address", SetLink(message), 0).await;
+        disable_link_local_address(requests, index).await;
     }
     set_ipv4_parameter(index, RP_FILTER, rp_filter.into()).context("failed to set rp_filter")?;
-    requests.change("bring it up", SetLink(link().up().build()), 0).await?;
+
+    let message = LinkUnspec::new_with_index(index).up().build();
+    requests.change("bring it up", SetLink(message), 0).await?;
+
     match kind {
         SublinkKind::Vlan(id, subnets) => {
             let wanted = add_routes(requests, index, *id, subnets).await?;
@@ -94,6 +97,15 @@ pub(super) async fn configure(
         }
         SublinkKind::Macvlan(_) => Ok(()),
     }
+}
+
+async fn disable_link_local_address(requests: &Requests, index: u32) {
+    let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
+    let attribute = LinkAttribute::AfSpecUnspec(vec![mode]);
+    let message = LinkUnspec::new_with_index(index).append_extra_attribute(attribute).build();
+
+    // This fails where IPv6 is disabled.
+    let _ = requests.change("disable its link-local address", SetLink(message), 0).await;
 }
 
 /// Adds the missing routes to a VLAN's subnets, and returns all of them.
@@ -106,12 +118,15 @@ pub(super) async fn add_routes(
     let mut routes = Vec::new();
     for subnet in subnets {
         let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(subnet.addr(), subnet.prefix_len())?;
-        let route =
-            route.output_interface(index).scope(RouteScope::Link).priority(metric(id)).build();
+            .destination_prefix(subnet.addr(), subnet.prefix_len())?
+            .output_interface(index)
+            .scope(RouteScope::Link)
+            .priority(metric(id))
+            .build();
+
         // Without `NLM_F_EXCL`, only an identical route counts as existing (net/ipv4/fib_trie.c, `fib_table_insert`).
-        let (action, message) = (format!("route {subnet}"), NewRoute(route.clone()));
-        match requests.change(&action, message, NLM_F_CREATE).await {
+        let action = format!("route {subnet}");
+        match requests.change(&action, NewRoute(route.clone()), NLM_F_CREATE).await {
             Err(error) if error.errno() != Some(libc::EEXIST) => return Err(error.into()),
             _ => routes.push(route),
         }
@@ -132,19 +147,23 @@ async fn delete_other_routes(
     let marks = [RouteAttribute::Oif(index), RouteAttribute::Priority(metric(id))];
     for message in requests.dump("list routes", GetRoute(RouteMessage::default())).await? {
         let NewRoute(route) = message else { continue };
-        let has = |attributes: &[RouteAttribute]| {
-            attributes.iter().all(|it| route.attributes.contains(it))
-        };
-        let length = route.header.destination_prefix_length;
-        if has(&marks)
-            && !wanted
-                .iter()
-                .any(|it| has(&it.attributes) && it.header.destination_prefix_length == length)
-        {
+        if !has_attributes(&route, &marks) {
+            continue;
+        }
+
+        let is_wanted = wanted.iter().any(|other| {
+            has_attributes(&route, &other.attributes)
+                && other.header.destination_prefix_length == route.header.destination_prefix_length
+        });
+        if !is_wanted {
             requests.change("delete a route", DelRoute(route), 0).await?;
         }
     }
     Ok(())
+}
+
+fn has_attributes(route: &RouteMessage, attributes: &[RouteAttribute]) -> bool {
+    attributes.iter().all(|attribute| route.attributes.contains(attribute))
 }
 
 /// Deleting a group waits for RCU once instead of once per link (net/core/rtnetlink.c, `rtnl_group_dellink`).

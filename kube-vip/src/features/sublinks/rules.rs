@@ -21,16 +21,21 @@ fn name(instance: &str) -> String {
 
 /// Writes the table unless it exists.
 pub(super) fn ensure(instance: &str, groups: LinkGroups) -> Result<(), NetfilterError> {
-    use Expression::{Compare, Do, Load, Segment};
-    let (filter, table) = (Filter::open()?, Table { family: Family::Ipv6, name: &name(instance) });
+    use Expression::{Do, Load, Segment};
+
+    let filter = Filter::open()?;
+    let table = Table { family: Family::Ipv6, name: &name(instance) };
     if filter.has(table)? {
         return Ok(());
     }
-    let [macvlan, vlan] = [groups.macvlan, groups.vlan].map(u32::to_ne_bytes);
-    let (mut batch, one) = (Batch::new(), Register::One);
+
+    let mut batch = Batch::new();
     batch.add_table(table, false);
     batch.add_chain(table, "input", Some(Hook::Input));
     batch.add_chain(table, "output", Some(Hook::Ipv6Output));
+
+    let macvlan = groups.macvlan.to_ne_bytes();
+    let vlan = groups.vlan.to_ne_bytes();
     for (chain, device, group, icmp_type, verdict) in [
         ("input", Meta::InputGroup, &macvlan, Some(&ROUTER_ADVERTISEMENT), Verdict::Drop),
         ("input", Meta::InputGroup, &vlan, Some(&ROUTER_ADVERTISEMENT), Verdict::Drop),
@@ -38,14 +43,13 @@ pub(super) fn ensure(instance: &str, groups: LinkGroups) -> Result<(), Netfilter
         ("output", Meta::OutputGroup, &macvlan, Some(&NEIGHBOUR_ADVERTISEMENT), Verdict::Accept),
         ("output", Meta::OutputGroup, &macvlan, None, Verdict::Drop),
     ] {
-        let is = |value| Compare(one, Comparison::Equal, value);
-        let mut rule = vec![Load(device, one), is(group)];
+        let mut rule = vec![Load(device, Register::One), equals(group)];
         if let Some(icmp_type) = icmp_type {
             rule.extend([
-                Load(Meta::Transport, one),
-                is(&ICMPV6),
-                Segment { offset: 0, length: 1, to: one },
-                is(icmp_type),
+                Load(Meta::Transport, Register::One),
+                equals(&ICMPV6),
+                Segment { offset: 0, length: 1, to: Register::One },
+                equals(icmp_type),
             ]);
         }
         rule.push(Do(verdict));
@@ -54,12 +58,18 @@ pub(super) fn ensure(instance: &str, groups: LinkGroups) -> Result<(), Netfilter
     filter.change(batch)
 }
 
+fn equals(value: &[u8]) -> Expression<'_> {
+    Expression::Compare(Register::One, Comparison::Equal, value)
+}
+
 pub(super) fn remove(instance: &str) -> Result<(), NetfilterError> {
     let table = Table { family: Family::Ipv6, name: &name(instance) };
     // A kernel without nftables has nothing to remove.
-    let Some(filter) = Filter::open().ok().filter(|it| it.has(table).unwrap_or(false)) else {
+    let Ok(filter) = Filter::open() else { return Ok(()) };
+    if !filter.has(table).unwrap_or(false) {
         return Ok(());
-    };
+    }
+
     let mut batch = Batch::new();
     batch.delete_table(table);
     filter.change(batch)

@@ -1,5 +1,6 @@
 //! Connects UPnP to the agent.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -8,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::status::{self, UpnpStatus};
-use super::{Ports, State, Upnp, orphans, requests};
+use super::{Ports, Report, State, Upnp, orphans, requests};
 use crate::drivers::{Driver, Outcome, Step, Transition, done};
 use crate::features::interface::{Applied, Feature, Startup};
 use crate::plan::features::upnp::PortForwards;
@@ -30,21 +31,21 @@ impl Driver for Upnp {
 impl Feature for Upnp {
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let Some(cluster) = startup.cluster else { return Ok(None) };
-        let Some(settings) = cluster.manager.services.as_ref().filter(|services| services.upnp)
-        else {
+        let Some(settings) = &cluster.manager.services else { return Ok(None) };
+        if !settings.upnp {
             return Ok(None);
-        };
+        }
+
         let mut upnp = Self::new(cluster.events());
         let shared = Arc::clone(&upnp.ports.0);
         cluster.publisher.publish(shared.forwards.subscribe());
-        let scope = format!(
-            "{} {}",
-            settings.class.name,
-            settings.namespace.as_deref().unwrap_or_default()
-        );
-        upnp.tasks
-            .spawn(shared.records.clone().share(cluster.store(STORE, &settings.lease)?, scope));
+
+        let namespace = settings.namespace.as_deref().unwrap_or_default();
+        let scope = format!("{} {namespace}", settings.class.name);
+        let store = cluster.store(STORE, &settings.lease)?;
+        upnp.tasks.spawn(shared.records.clone().share(store, scope));
         upnp.tasks.spawn(orphans::run(shared));
+
         startup.watch(upnp.external_addresses());
         intercept(upnp.ports(), startup);
         Ok(Some(upnp))
@@ -59,39 +60,24 @@ impl Feature for Upnp {
 
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         for (address, report) in self.reports() {
-            for (port, (service, state)) in report.ports {
-                let (state, expires_seconds, error) = match state {
-                    State::Mapped(until) => {
-                        ("mapped", Some((until - Instant::now()).as_secs()), None)
-                    }
-                    State::Unsupported => ("unsupported", None, None),
-                    State::Failed(error) => ("failed", None, Some(error)),
-                };
-                status.upnp.push(UpnpStatus {
-                    service: service.to_string(),
-                    address,
-                    port: port.number,
-                    protocol: port.protocol.to_lowercase(),
-                    state: state.to_owned(),
-                    gateway: report.gateway,
-                    external_address: report.external,
-                    expires_seconds,
-                    error,
-                });
-            }
+            add_mappings(status, address, report);
         }
+
         let records = &self.ports.0.records;
-        status.upnp.extend(records.failures().into_iter().map(|(record, error)| UpnpStatus {
-            service: record.service,
-            address: record.address,
-            port: record.port,
-            protocol: record.protocol.to_lowercase(),
-            state: "closing".to_owned(),
-            gateway: Some(record.gateway),
-            external_address: None,
-            expires_seconds: None,
-            error: Some(error),
-        }));
+        for (record, error) in records.failures() {
+            status.upnp.push(UpnpStatus {
+                service: record.service,
+                address: record.address,
+                port: record.port,
+                protocol: record.protocol.to_lowercase(),
+                state: "closing".to_owned(),
+                gateway: Some(record.gateway),
+                external_address: None,
+                expires_seconds: None,
+                error: Some(error),
+            });
+        }
+
         status.warnings.extend(records.write_error());
         status.upnp.retain(|mapping| applied.selects([&mapping.service]));
     }
@@ -101,19 +87,41 @@ impl Feature for Upnp {
     }
 
     fn diagnose(status: &Status) -> Vec<Condition> {
-        let finding = |mapping: &UpnpStatus| {
-            Some(Code::UPnPFailed.about(
-                &mapping.service,
-                format!("{}: {}", mapping.service, mapping.error.as_ref()?),
-            ))
+        let mut conditions = Vec::new();
+        for UpnpStatus { service, error, .. } in &status.upnp {
+            if let Some(error) = error {
+                conditions.push(Code::UPnPFailed.about(service, format!("{service}: {error}")));
+            }
+        }
+        conditions
+    }
+}
+
+fn add_mappings(status: &mut Status, address: IpAddr, report: Report) {
+    for (port, (service, state)) in report.ports {
+        let (state, expires_seconds, error) = match state {
+            State::Mapped(until) => ("mapped", Some((until - Instant::now()).as_secs()), None),
+            State::Unsupported => ("unsupported", None, None),
+            State::Failed(error) => ("failed", None, Some(error)),
         };
-        status.upnp.iter().filter_map(finding).collect()
+        status.upnp.push(UpnpStatus {
+            service: service.to_string(),
+            address,
+            port: port.number,
+            protocol: port.protocol.to_lowercase(),
+            state: state.to_owned(),
+            gateway: report.gateway,
+            external_address: report.external,
+            expires_seconds,
+            error,
+        });
     }
 }
 
 /// Shows `ports` each configuration first, while the VIPs of deleted Services are still held.
 fn intercept(ports: Ports, startup: &mut Startup<'_>) {
     ports.0.requests.send_replace(requests(startup.config));
+
     let (sender, receiver) = mpsc::channel(1);
     let mut changes = std::mem::replace(startup.changes, receiver);
     tokio::spawn(async move {

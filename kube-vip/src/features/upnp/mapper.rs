@@ -57,49 +57,58 @@ impl Mapping {
 
 impl Mapper {
     pub(super) fn new(vip: IpAddr, interface: Interface, shared: Arc<Shared>) -> Self {
-        let (gateway, external, mappings, refusals, failures, reported) = Default::default();
         Self {
             vip,
             interface,
             shared,
-            gateway,
-            external,
-            mappings,
-            refusals,
+            gateway: None,
+            external: None,
+            mappings: BTreeMap::new(),
+            refusals: BTreeMap::new(),
             retry_at: Instant::now(),
-            failures,
-            reported,
+            failures: 0,
+            reported: BTreeSet::new(),
         }
     }
 
     pub(super) async fn run(mut self) {
-        let (mut all, vip, none) = (self.shared.requests.subscribe(), self.vip, Requests::new());
+        let mut all = self.shared.requests.subscribe();
+        let vip = self.vip;
+        let none = Requests::new();
+
         loop {
             let requests = all.borrow().get(&vip).unwrap_or(&none).clone();
             self.mappings.retain(|port, _| requests.contains_key(port));
             self.refusals.retain(|port, _| requests.contains_key(port));
             self.close(&requests).await;
+
             let error = if requests.is_empty() { None } else { self.round(&requests).await.err() };
-            let mut due = Instant::now() + CHECK_INTERVAL;
-            if error.is_some() {
-                let limit = if self.mappings.is_empty() { RETRY_INTERVAL } else { CHECK_INTERVAL };
-                due = Instant::now() + limit.min(Duration::from_secs(1 << self.failures.min(8)));
-                (self.gateway, self.external, self.failures) =
-                    (None, None, self.failures.saturating_add(1));
-            } else {
-                due = self
-                    .mappings
-                    .values()
-                    .map(Mapping::renew_at)
-                    .filter(|at| *at > Instant::now())
-                    .fold(due, Instant::min);
-                self.failures = 0;
-            }
+            let due = if error.is_some() { self.note_failure() } else { self.note_success() };
             self.publish(&requests, error.as_ref());
-            let _ =
-                timeout_at(due, all.wait_for(|all| *all.get(&vip).unwrap_or(&none) != requests))
-                    .await;
+
+            let changed = all.wait_for(|all| *all.get(&vip).unwrap_or(&none) != requests);
+            let _ = timeout_at(due, changed).await;
         }
+    }
+
+    /// Forgets the gateway, and returns the time of the next round.
+    fn note_failure(&mut self) -> Instant {
+        let limit = if self.mappings.is_empty() { RETRY_INTERVAL } else { CHECK_INTERVAL };
+        let backoff = Duration::from_secs(1 << self.failures.min(8));
+
+        self.gateway = None;
+        self.external = None;
+        self.failures = self.failures.saturating_add(1);
+        Instant::now() + backoff.min(limit)
+    }
+
+    /// Returns the time of the next round.
+    fn note_success(&mut self) -> Instant {
+        self.failures = 0;
+
+        let next_check = Instant::now() + CHECK_INTERVAL;
+        let renewals = self.mappings.values().map(Mapping::renew_at);
+        renewals.filter(|at| *at > Instant::now()).fold(next_check, Instant::min)
     }
 
     /// Closes the recorded ports that are no longer requested, or that are on a former gateway.
@@ -111,16 +120,16 @@ impl Mapper {
             !requests.contains_key(&record.port())
                 || current.is_some_and(|address| address != record.gateway)
         });
+
         for group in outdated.chunk_by(|one, next| one.gateway == next.gateway) {
-            let known =
-                self.gateway.clone().filter(|gateway| gateway.address() == group[0].gateway);
+            let address = group[0].gateway;
+            let known = self.gateway.clone().filter(|gateway| gateway.address() == address);
             if let Err(error) = self.close_at(known, group).await {
-                group
-                    .iter()
-                    .filter(|record| records.has(record))
-                    .for_each(|record| records.fail(record, &error));
+                for record in group.iter().filter(|record| records.has(record)) {
+                    records.fail(record, &error);
+                }
                 // It may come back on another port.
-                self.gateway.take_if(|gateway| gateway.address() == group[0].gateway);
+                self.gateway.take_if(|gateway| gateway.address() == address);
             }
         }
     }
@@ -130,6 +139,7 @@ impl Mapper {
             Some(gateway) => gateway,
             None => find_gateway(self.vip, self.interface, &[records[0].gateway]).await?,
         };
+
         let _turn = self.shared.turns.acquire().await;
         for record in records {
             match gateway.close(record.port()).await {
@@ -146,24 +156,27 @@ impl Mapper {
 
     /// Replies leave through the default router, so another gateway serves only until that one has answered.
     async fn choose_gateway(&mut self, is_retry: bool) -> Result<Gateway, Error> {
-        if let Some(gateway) = self.gateway.as_ref().filter(|_| !is_retry) {
+        if !is_retry && let Some(gateway) = &self.gateway {
             return Ok(gateway.clone());
         }
+
         let router = default_router(self.interface.index, self.vip).await.unwrap_or_default();
+        if let Some(gateway) = &self.gateway
+            && (router.is_empty() || router.contains(&gateway.address()))
+        {
+            return Ok(gateway.clone());
+        }
+
         let has_answered =
             self.shared.records.all().iter().any(|record| router.contains(&record.gateway));
-        let gateway = match &self.gateway {
-            Some(gateway) if router.is_empty() || router.contains(&gateway.address()) => {
-                return Ok(gateway.clone());
-            }
-            _ if has_answered => find_gateway(self.vip, self.interface, &router).await?,
-            _ => Gateway::find_preferring(self.vip, self.interface, &router).await?,
+        let gateway = if has_answered {
+            find_gateway(self.vip, self.interface, &router).await?
+        } else {
+            Gateway::find_preferring(self.vip, self.interface, &router).await?
         };
-        if self
-            .gateway
-            .replace(gateway.clone())
-            .is_none_or(|old| old.address() != gateway.address())
-        {
+
+        let previous = self.gateway.replace(gateway.clone());
+        if previous.is_none_or(|previous| previous.address() != gateway.address()) {
             self.mappings.clear();
             self.refusals.clear();
         }
@@ -175,25 +188,28 @@ impl Mapper {
         if is_retry {
             self.retry_at = Instant::now() + RETRY_INTERVAL;
         }
+
         let gateway = self.choose_gateway(is_retry).await?;
         let shared = Arc::clone(&self.shared);
         let _turn = shared.turns.acquire().await;
         self.external = gateway.external_address().await?;
         let is_lost = self.is_any_lost(&gateway).await?;
+
         let mut due = Vec::new();
-        for (port, request) in
-            requests.iter().filter(|(port, _)| is_retry || !self.refusals.contains_key(port))
-        {
-            let mapping = self.mappings.get(port).filter(|mapping| mapping.request == *request);
+        for (port, request) in requests {
+            if !is_retry && self.refusals.contains_key(port) {
+                continue;
+            }
+
             let record = self.record(&gateway, *port, request);
             let may_be_open = shared.records.has(&record);
-            if shared.records.insert(&record)
-                && (is_lost || mapping.is_none_or(|mapping| mapping.renew_at() <= Instant::now()))
-            {
+            let is_recorded = shared.records.insert(&record);
+            if is_recorded && (is_lost || self.is_due(*port, request)) {
                 due.push((record, request, may_be_open));
             }
         }
         shared.records.flush().await;
+
         for (record, request, may_be_open) in due {
             // A gateway that refuses a renewal keeps the mapping.
             if !self.add(&gateway, record.port(), request).await? && !may_be_open {
@@ -201,6 +217,12 @@ impl Mapper {
             }
         }
         Ok(())
+    }
+
+    /// Whether the port's mapping is missing, outdated or due for renewal.
+    fn is_due(&self, port: Port, request: &Request) -> bool {
+        let Some(mapping) = self.mappings.get(&port) else { return true };
+        mapping.request != *request || mapping.renew_at() <= Instant::now()
     }
 
     /// Checks the mappings in turn. A restarted gateway has lost all of them, so one loss renews all.
@@ -248,6 +270,7 @@ impl Mapper {
             }
             result => result?,
         };
+
         self.refusals.remove(&port);
         let mapping = Mapping { request: request.clone(), forward, added_at: now, checked_at: now };
         if self.mappings.insert(port, mapping).is_none() {
@@ -273,41 +296,45 @@ impl Mapper {
     }
 
     fn publish(&mut self, requests: &Requests, error: Option<&Error>) {
-        let (mut ports, mut failed) = (BTreeMap::new(), BTreeSet::new());
-        for (port, Request { service, uid, .. }) in requests {
+        let mut ports = BTreeMap::new();
+        let mut failed = BTreeSet::new();
+        for (port, request) in requests {
             let state = self.state(*port, error);
             // One failed round is a lost datagram, or a gateway that has restarted on another port.
             if let State::Failed(error) = &state
                 && self.failures != 1
-                && failed.insert(service.clone())
-                && !self.reported.contains(service)
+                && failed.insert(request.service.clone())
+                && !self.reported.contains(&request.service)
             {
-                let note = format!(
-                    "failed to forward {} port {} to {} by UPnP: {error}",
-                    port.protocol, port.number, self.vip
-                );
-                warn!(%service, "{note}");
-                let about = Subject::Service { name: service.clone(), uid: Arc::clone(uid) };
-                self.shared.events.tell(Event {
-                    about,
-                    warning: true,
-                    reason: "UPnPFailed",
-                    action: "Forward",
-                    note,
-                });
+                self.report_failure(*port, request, error);
             }
-            ports.insert(*port, (service.clone(), state));
+            ports.insert(*port, (request.service.clone(), state));
         }
         self.reported = failed;
-        let report = Report {
-            gateway: self.gateway.as_ref().map(Gateway::address),
-            external: self.external,
-            ports,
-        };
+
+        let gateway = self.gateway.as_ref().map(Gateway::address);
+        let report = Report { gateway, external: self.external, ports };
         self.shared.update(|reports| {
             if let Some(entry) = reports.get_mut(&self.vip) {
                 *entry = report;
             }
+        });
+    }
+
+    fn report_failure(&self, port: Port, request: &Request, error: &str) {
+        let Request { service, uid, .. } = request;
+        let note = format!(
+            "failed to forward {} port {} to {} by UPnP: {error}",
+            port.protocol, port.number, self.vip
+        );
+        warn!(%service, "{note}");
+
+        self.shared.events.tell(Event {
+            about: Subject::Service { name: service.clone(), uid: Arc::clone(uid) },
+            warning: true,
+            reason: "UPnPFailed",
+            action: "Forward",
+            note,
         });
     }
 }

@@ -25,6 +25,7 @@ use self::mapper::Mapper;
 use self::orphans::Orphans;
 use self::records::Records;
 use super::interface::{Registration, register};
+use super::send_if_changed;
 use crate::config::{Config, VipInterface};
 use crate::plan::NetworkPlan;
 use crate::plan::features::upnp::PortForwards;
@@ -94,10 +95,16 @@ pub enum State {
 impl Upnp {
     /// Creates an idle driver.
     pub fn new(events: Events) -> Self {
-        let (requests, reports, external, forwards, records, orphans) = Default::default();
-        let turns = Semaphore::new(CONCURRENCY);
-        let shared =
-            Shared { requests, reports, external, forwards, records, orphans, turns, events };
+        let shared = Shared {
+            requests: watch::Sender::default(),
+            reports: watch::Sender::default(),
+            external: watch::Sender::default(),
+            forwards: watch::Sender::default(),
+            records: Records::default(),
+            orphans: watch::Sender::default(),
+            turns: Semaphore::new(CONCURRENCY),
+            events,
+        };
         Self { ports: Ports(Arc::new(shared)), mappers: BTreeMap::new(), tasks: JoinSet::new() }
     }
 
@@ -119,18 +126,28 @@ impl Upnp {
     /// Maintains the mappings of the plan's VIPs, and no others.
     pub fn apply(&mut self, plan: &NetworkPlan) {
         let shared = &self.ports.0;
-        let is_kept =
-            |vip: &IpAddr, it: Interface| plan.upnp.get(vip) == Some(&(it.index, it.address));
-        for (vip, _) in self.mappers.extract_if(.., |vip, it| !is_kept(vip, it.0)) {
-            shared.update(|reports| drop(reports.remove(&vip)));
-        }
-        for (&vip, &(index, address)) in &plan.upnp {
-            self.mappers.entry(vip).or_insert_with(|| {
-                let (interface, mut task) = (Interface { index, address }, JoinSet::new());
-                shared.update(|reports| drop(reports.insert(vip, Report::default())));
-                task.spawn(Mapper::new(vip, interface, Arc::clone(shared)).run());
-                (interface, task)
+
+        let outdated = self.mappers.extract_if(.., |vip, (interface, _)| {
+            plan.upnp.get(vip) != Some(&(interface.index, interface.address))
+        });
+        for (vip, _) in outdated {
+            shared.update(|reports| {
+                reports.remove(&vip);
             });
+        }
+
+        for (&vip, &(index, address)) in &plan.upnp {
+            if self.mappers.contains_key(&vip) {
+                continue;
+            }
+            shared.update(|reports| {
+                reports.insert(vip, Report::default());
+            });
+
+            let interface = Interface { index, address };
+            let mut task = JoinSet::new();
+            task.spawn(Mapper::new(vip, interface, Arc::clone(shared)).run());
+            self.mappers.insert(vip, (interface, task));
         }
     }
 }
@@ -139,18 +156,30 @@ impl Ports {
     /// Takes the ports from a configuration, and waits briefly until this host has deleted its other mappings.
     pub async fn configure(&self, config: &Config) {
         let requests = requests(config);
-        if !self.0.requests.send_if_modified(|old| std::mem::replace(old, requests.clone()) != *old)
-        {
+        if !send_if_changed(&self.0.requests, requests.clone()) {
             return;
         }
-        let is_clean = |(vip, report): (&IpAddr, &Report)| {
-            let mut mapped = report.ports.iter().filter(|(_, it)| matches!(it.1, State::Mapped(_)));
-            mapped.all(|(port, _)| requests.get(vip).is_some_and(|it| it.contains_key(port)))
-        };
+
         let mut reports = self.0.reports.subscribe();
+        let deleted = reports.wait_for(|reports| maps_only_requested(reports, &requests));
         // The records outlast a failure.
-        let _ = timeout(REMOVAL_TIMEOUT, reports.wait_for(|all| all.iter().all(is_clean))).await;
+        let _ = timeout(REMOVAL_TIMEOUT, deleted).await;
     }
+}
+
+fn maps_only_requested(
+    reports: &BTreeMap<IpAddr, Report>,
+    requests: &BTreeMap<IpAddr, BTreeMap<Port, Request>>,
+) -> bool {
+    for (vip, report) in reports {
+        for (port, (_, state)) in &report.ports {
+            let is_requested = requests.get(vip).is_some_and(|ports| ports.contains_key(port));
+            if matches!(state, State::Mapped(_)) && !is_requested {
+                return false;
+            }
+        }
+    }
+    true
 }
 
 /// Finds the gateway at one of `addresses`, and no other.
@@ -168,27 +197,29 @@ fn requests(config: &Config) -> BTreeMap<IpAddr, BTreeMap<Port, Request>> {
     for (name, upnp) in &config.network.upnp {
         let Some(service) = config.services.get(name) else { continue };
         for vip in &service.vips {
-            let interface =
-                config.vips.get(vip).and_then(|vip| vip.interface.as_ref()).map(|interface| {
-                    match interface {
-                        VipInterface::Named(name) => name.clone(),
-                        _ => "auto".to_owned(),
-                    }
-                });
             let request = Request {
                 service: name.clone(),
                 uid: Arc::clone(&service.uid),
                 lease: upnp.lease,
-                interface,
+                interface: interface_name(config, vip),
             };
-            let ports = service
-                .ports
-                .iter()
-                .map(|it| Port { number: it.port, protocol: it.protocol.as_str() });
-            requests.entry(*vip).or_default().extend(ports.map(|port| (port, request.clone())));
+
+            let ports = requests.entry(*vip).or_default();
+            for port in &service.ports {
+                let port = Port { number: port.port, protocol: port.protocol.as_str() };
+                ports.insert(port, request.clone());
+            }
         }
     }
     requests
+}
+
+/// `None` for the default interface.
+fn interface_name(config: &Config, vip: &IpAddr) -> Option<String> {
+    match config.vips.get(vip)?.interface.as_ref()? {
+        VipInterface::Named(name) => Some(name.clone()),
+        _ => Some("auto".to_owned()),
+    }
 }
 
 impl Shared {
@@ -203,25 +234,30 @@ impl Shared {
     fn update(&self, change: impl FnOnce(&mut BTreeMap<IpAddr, Report>)) {
         self.reports.send_modify(|reports| {
             change(reports);
-            let mut external = BTreeMap::<Name, Option<IpAddr>>::new();
-            let mut ports = BTreeMap::<Name, Vec<_>>::new();
-            for (_, report) in
-                reports.iter().filter(|(vip, it)| vip.is_ipv4() && it.gateway.is_some())
-            {
-                for (port, (service, state)) in &report.ports {
-                    let address = external.entry(service.clone()).or_default();
-                    let mapped = ports.entry(service.clone()).or_default();
-                    if matches!(state, State::Mapped(_)) {
-                        *address = address.or(report.external);
-                        mapped.push(IngressPort {
-                            port: port.number,
-                            protocol: port.protocol.into(),
-                        });
-                    }
+            self.publish_mapped_ports(reports);
+        });
+    }
+
+    /// Publishes each Service's forwarded IPv4 ports and external address.
+    fn publish_mapped_ports(&self, reports: &BTreeMap<IpAddr, Report>) {
+        let mut external = BTreeMap::<Name, Option<IpAddr>>::new();
+        let mut ports = BTreeMap::<Name, Vec<_>>::new();
+
+        for (vip, report) in reports {
+            if vip.is_ipv6() || report.gateway.is_none() {
+                continue;
+            }
+            for (port, (service, state)) in &report.ports {
+                let address = external.entry(service.clone()).or_default();
+                let mapped = ports.entry(service.clone()).or_default();
+                if matches!(state, State::Mapped(_)) {
+                    *address = address.or(report.external);
+                    mapped.push(IngressPort { port: port.number, protocol: port.protocol.into() });
                 }
             }
-            self.publish(|forwards| forwards.ports = ports);
-            self.external.send_if_modified(|old| std::mem::replace(old, external) != *old);
-        });
+        }
+
+        self.publish(|forwards| forwards.ports = ports);
+        send_if_changed(&self.external, external);
     }
 }

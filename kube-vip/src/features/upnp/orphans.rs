@@ -31,20 +31,24 @@ pub(super) type Orphans = BTreeMap<IpAddr, Option<Interface>>;
 
 pub(super) fn find(view: &View, records: &[Record]) -> Orphans {
     let config = &view.config;
-    let is_orphan = |record: &&Record| {
-        !config.vips.contains(&record.address)
-            || PortForwards::of(config).retained.contains_key(&record.address)
-    };
-    let interface = |record: &Record| {
-        view.links.values().find_map(|link| {
-            let own = link
-                .addresses
-                .iter()
-                .find(|network| is_network(network) && network.contains(&record.address))?;
-            Some(Interface { index: link.index, address: own.addr() })
-        })
-    };
-    records.iter().filter(is_orphan).map(|record| (record.address, interface(record))).collect()
+    let mut orphans = Orphans::new();
+    for Record { address, .. } in records {
+        if !config.vips.contains(address) || PortForwards::of(config).retained.contains_key(address)
+        {
+            orphans.insert(*address, interface_towards(view, *address));
+        }
+    }
+    orphans
+}
+
+fn interface_towards(view: &View, address: IpAddr) -> Option<Interface> {
+    for link in view.links.values() {
+        let own = link.addresses.iter().find(|own| is_network(own) && own.contains(&address));
+        if let Some(own) = own {
+            return Some(Interface { index: link.index, address: own.addr() });
+        }
+    }
+    None
 }
 
 struct Schedule {
@@ -52,76 +56,98 @@ struct Schedule {
     retained_at: Option<Instant>,
 }
 
+impl Schedule {
+    fn note_check(&mut self, is_open: bool) {
+        self.check_at = Instant::now() + CHECK_INTERVAL;
+        if is_open && self.retained_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
+            self.retained_at = Some(Instant::now());
+        }
+    }
+
+    fn is_retained(&self) -> bool {
+        self.retained_at.is_some_and(|at| at.elapsed() < RETENTION)
+    }
+}
+
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut schedules = BTreeMap::<IpAddr, Schedule>::new();
     loop {
         sleep(POLL_INTERVAL).await;
+
         let mut orphans = shared.orphans.borrow().clone();
         orphans.retain(|address, _| !shared.requests.borrow().contains_key(address));
-        schedules.retain(|address, _| orphans.contains_key(address));
         shared.records.retain_failures(|record| {
             orphans.contains_key(&record.address)
                 || shared.reports.borrow().contains_key(&record.address)
         });
+
+        schedules.retain(|address, _| orphans.contains_key(address));
         for address in orphans.keys() {
-            schedules.entry(*address).or_insert(Schedule {
-                check_at: Instant::now() + CHECK_INTERVAL,
-                retained_at: None,
-            });
+            let check_at = Instant::now() + CHECK_INTERVAL;
+            schedules.entry(*address).or_insert(Schedule { check_at, retained_at: None });
         }
+
         let next = schedules.iter_mut().min_by_key(|(_, schedule)| schedule.check_at);
-        if let Some((address, schedule)) =
-            next.filter(|(_, schedule)| schedule.check_at <= Instant::now())
+        if let Some((address, schedule)) = next
+            && schedule.check_at <= Instant::now()
         {
             let is_open = check(&shared, *address, orphans[address]).await;
-            schedule.check_at = Instant::now() + CHECK_INTERVAL;
-            if is_open && schedule.retained_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
-                schedule.retained_at = Some(Instant::now());
-            }
+            schedule.note_check(is_open);
         }
-        let records = shared.records.all();
-        let is_retained = |record: &&Record| {
-            schedules
-                .get(&record.address)
-                .and_then(|schedule| schedule.retained_at)
-                .is_some_and(|at| at.elapsed() < RETENTION)
-        };
-        shared.publish(|forwards| {
-            forwards.recorded = records.iter().map(|record| record.address).collect();
-            forwards.retained = records
-                .iter()
-                .filter(is_retained)
-                .map(|record| (record.address, record.interface.clone()))
-                .collect();
-        });
+
+        publish(&shared, &schedules);
     }
+}
+
+fn publish(shared: &Shared, schedules: &BTreeMap<IpAddr, Schedule>) {
+    let records = shared.records.all();
+    let retained = records
+        .iter()
+        .filter(|record| schedules.get(&record.address).is_some_and(Schedule::is_retained));
+
+    shared.publish(|forwards| {
+        forwards.recorded = records.iter().map(|record| record.address).collect();
+        forwards.retained =
+            retained.map(|record| (record.address, record.interface.clone())).collect();
+    });
 }
 
 /// Forgets the ports that are closed. Returns whether holding the address could close another.
 async fn check(shared: &Shared, address: IpAddr, interface: Option<Interface>) -> bool {
+    const NEEDS_ADDRESS: &str =
+        "it needs that address; if another host has it, delete the mapping on the router";
+
     let Some(interface) = interface else { return true };
+
     let mut is_open = false;
     for records in shared.records.of(address).chunk_by(|one, next| one.gateway == next.gateway) {
-        let ask = async {
-            let gateway = find_gateway(interface.address, interface, &[records[0].gateway]).await?;
-            for record in records {
-                match gateway.is_closed(record.port(), address).await {
-                    Ok(true) => shared.records.remove(record),
-                    Ok(false) | Err(Error::Fault(_)) => break,
-                    Err(error) => return Err(error),
-                }
-            }
-            Ok(())
+        let result = forget_closed(shared, records, interface).await;
+        let cause = match &result {
+            Ok(()) => NEEDS_ADDRESS.to_owned(),
+            Err(error) => error.to_string(),
         };
-        let result = ask.await;
-        let cause = result.as_ref().map_or_else(ToString::to_string, |()| {
-            "it needs that address; if another host has it, delete the mapping on the router"
-                .to_owned()
-        });
+
         for record in records.iter().filter(|record| shared.records.has(record)) {
             shared.records.fail(record, &cause);
             is_open |= result.is_ok();
         }
     }
     is_open
+}
+
+/// The records are of one gateway. Stops at the first port that may be open.
+async fn forget_closed(
+    shared: &Shared,
+    records: &[Record],
+    interface: Interface,
+) -> Result<(), Error> {
+    let gateway = find_gateway(interface.address, interface, &[records[0].gateway]).await?;
+    for record in records {
+        match gateway.is_closed(record.port(), record.address).await {
+            Ok(true) => shared.records.remove(record),
+            Ok(false) | Err(Error::Fault(_)) => break,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
+use crate::features::insert_or_remove;
 use crate::instance::tag;
 
 /// All records must fit in the 256 KiB of one object's annotations.
@@ -62,8 +63,8 @@ impl Record {
     }
 
     fn key(&self) -> String {
-        let [address, gateway] =
-            [self.address, self.gateway].map(|address| tag(&address.to_string()));
+        let address = tag(&self.address.to_string());
+        let gateway = tag(&self.gateway.to_string());
         format!("{address:08x}{gateway:08x}-{}-{}", self.port, self.port().protocol)
     }
 
@@ -87,16 +88,17 @@ impl Records {
 
     /// Returns false if a limit is reached.
     pub(super) fn insert(&self, record: &Record) -> bool {
-        let fits = self.has(record) || {
-            let all = &self.0.borrow().all;
-            all.len() < MAX_RECORDS
-                && all.values().filter(|other| other.namespace() == record.namespace()).count()
-                    < MAX_PER_NAMESPACE
-        };
+        let fits = self.has(record) || self.has_room_for(record);
         if fits {
             self.set(&record.key(), Some(record));
         }
         fits
+    }
+
+    fn has_room_for(&self, record: &Record) -> bool {
+        let all = &self.0.borrow().all;
+        let in_namespace = all.values().filter(|other| other.namespace() == record.namespace());
+        all.len() < MAX_RECORDS && in_namespace.count() < MAX_PER_NAMESPACE
     }
 
     pub(super) fn remove(&self, record: &Record) {
@@ -107,7 +109,7 @@ impl Records {
         self.0.send_modify(|state| {
             state.failures.remove(key);
             if state.all.get(key) != record {
-                put(&mut state.all, key.to_owned(), record.cloned());
+                insert_or_remove(&mut state.all, key.to_owned(), record.cloned());
                 state.pending.insert(key.to_owned(), record.cloned());
             }
         });
@@ -119,16 +121,20 @@ impl Records {
         let error = format!(
             "{protocol} port {port} may still be forwarded to {address} by {gateway}, so its deletion is retried: {cause}"
         );
+
         let since = self.0.borrow().failures.get(&record.key()).map(|(since, _)| *since);
         match since {
-            Some(since) if (1..since.elapsed().as_secs()).contains(&record.lease) => {
-                return self.remove(record);
+            Some(since) if record.lease > 0 && since.elapsed().as_secs() > record.lease => {
+                self.remove(record);
+                return;
             }
             Some(_) => {}
             None => warn!(service, "{error}"),
         }
+
+        let since = since.unwrap_or_else(Instant::now);
         self.0.send_modify(|state| {
-            drop(state.failures.insert(record.key(), (since.unwrap_or_else(Instant::now), error)));
+            state.failures.insert(record.key(), (since, error));
         });
     }
 
@@ -180,27 +186,29 @@ impl Records {
         let records = own.filter_map(|(_, text)| serde_json::from_str::<Record>(&text).ok());
         self.0.send_modify(|State { all, pending, .. }| {
             *all = records.map(|record| (record.key(), record)).collect();
-            pending.iter().for_each(|(key, record)| put(all, key.clone(), record.clone()));
+            for (key, record) in pending {
+                insert_or_remove(all, key.clone(), record.clone());
+            }
         });
     }
 
     async fn write(&self, store: &mut Store, prefix: &str) {
         let changes = self.0.borrow().pending.clone();
-        let merge = |entries: &mut _| {
+        let update = store.update(|entries| {
             for (key, record) in &changes {
-                put(
-                    entries,
-                    format!("{prefix}{key}"),
-                    record.as_ref().and_then(|record| serde_json::to_string(record).ok()),
-                );
+                let text = record.as_ref().and_then(|record| serde_json::to_string(record).ok());
+                insert_or_remove(entries, format!("{prefix}{key}"), text);
             }
-        };
-        let Err(cause) = store.update(merge).await else {
-            return self.0.send_modify(|state| {
+        });
+
+        let Err(cause) = update.await else {
+            self.0.send_modify(|state| {
                 state.pending.retain(|key, record| changes.get(key) != Some(record));
                 state.write_error = None;
             });
+            return;
         };
+
         let error =
             format!("UPnP mappings are not recorded, so another agent cannot delete them: {cause}");
         if self.write_error().is_none() {
@@ -209,13 +217,6 @@ impl Records {
         self.0.send_modify(|state| state.write_error = Some(error));
         sleep(RETRY).await;
     }
-}
-
-fn put<T>(map: &mut BTreeMap<String, T>, key: String, value: Option<T>) {
-    match value {
-        Some(value) => map.insert(key, value),
-        None => map.remove(&key),
-    };
 }
 
 #[cfg(test)]

@@ -32,12 +32,9 @@ pub(super) fn render(out: &mut String, mappings: &[UpnpStatus], style: Style) {
     let mut table =
         Table::new(&["UPNP MAPPING", "SERVICE", "EXTERNAL", "GATEWAY", "EXPIRES", "STATE"]);
     for mapping in mappings {
+        let target = SocketAddr::new(mapping.address, mapping.port);
         table.row([
-            Cell::plain(format!(
-                "{}/{}",
-                SocketAddr::new(mapping.address, mapping.port),
-                mapping.protocol
-            )),
+            Cell::plain(format!("{target}/{}", mapping.protocol)),
             Cell::plain(&mapping.service),
             optional(mapping.external_address),
             optional(mapping.gateway),

@@ -30,35 +30,48 @@ struct Record {
 pub(super) async fn reconcile(instance: &str, wanted: &[Route]) -> Result<bool> {
     let file = StateFile::new(&run_dir(), instance, "routes", "");
     let known: Vec<Record> = recorded(&file)?;
-    let (wanted, requests) = (Vec::from_iter(wanted.iter().map(Record::of)), Requests::open()?);
+    let wanted: Vec<Record> = wanted.iter().map(Record::of).collect();
+    let requests = Requests::open()?;
+
     let mut has_removed = false;
-    for old in known.iter().rev().filter(|it| !wanted.contains(it)) {
-        let action = format!("remove the route to {}/{}", old.network, old.prefix);
-        match requests.change(&action, RouteNetlinkMessage::DelRoute(old.message()), 0).await {
-            Err(error) if !matches!(error.errno(), Some(libc::ESRCH | libc::ENODEV)) => {
-                return Err(error.into());
-            }
-            result => has_removed |= result.is_ok(),
-        }
+    for old in known.iter().rev().filter(|record| !wanted.contains(record)) {
+        has_removed |= remove(&requests, old).await?;
     }
+
     if known != wanted {
         let written =
             if wanted.is_empty() { std::fs::remove_file(file.path()) } else { file.write(&wanted) };
         written.with_context(|| format!("failed to write {}", file.path().display()))?;
     }
-    let mut result = Ok(has_removed);
+
+    let mut first_error = None;
     for new in &wanted {
-        let action = format!("add the route to {}/{}", new.network, new.prefix);
-        // Without `NLM_F_REPLACE`, an existing IPv4 route stays behind this one (`fib_table_insert`).
-        if let Err(error) = requests
-            .change(&action, RouteNetlinkMessage::NewRoute(new.message()), NLM_F_CREATE)
-            .await
-            && error.errno() != Some(libc::EEXIST)
-        {
-            result = result.and(Err(error.into()));
+        if let Err(error) = add(&requests, new).await {
+            first_error.get_or_insert(error);
         }
     }
-    result
+    first_error.map_or(Ok(has_removed), Err)
+}
+
+/// Returns whether the route existed.
+async fn remove(requests: &Requests, route: &Record) -> Result<bool> {
+    let action = format!("remove the route to {}/{}", route.network, route.prefix);
+    match requests.change(&action, RouteNetlinkMessage::DelRoute(route.message()), 0).await {
+        Ok(()) => Ok(true),
+        Err(error) if matches!(error.errno(), Some(libc::ESRCH | libc::ENODEV)) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn add(requests: &Requests, route: &Record) -> Result<()> {
+    let action = format!("add the route to {}/{}", route.network, route.prefix);
+    let message = RouteNetlinkMessage::NewRoute(route.message());
+
+    // Without `NLM_F_REPLACE`, an existing IPv4 route stays behind this one (`fib_table_insert`).
+    match requests.change(&action, message, NLM_F_CREATE).await {
+        Err(error) if error.errno() != Some(libc::EEXIST) => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 fn recorded(file: &StateFile) -> Result<Vec<Record>> {
@@ -98,17 +111,25 @@ impl Record {
         let header = &mut message.header;
         header.address_family =
             if self.network.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-        (header.destination_prefix_length, header.protocol, header.kind) =
-            (self.prefix, PROTOCOL.into(), RouteType::Unicast);
+        header.destination_prefix_length = self.prefix;
+        header.protocol = PROTOCOL.into();
+        header.kind = RouteType::Unicast;
         header.scope = if self.gateway.is_some() { RouteScope::Universe } else { RouteScope::Link };
+
         message.attributes = vec![
             RouteAttribute::Destination(self.network.into()),
             RouteAttribute::Table(self.table),
             RouteAttribute::Priority(self.metric),
         ];
-        message.attributes.extend(self.gateway.map(|it| RouteAttribute::Gateway(it.into())));
-        message.attributes.extend(self.source.map(|it| RouteAttribute::PrefSource(it.into())));
-        message.attributes.extend(self.interface.map(RouteAttribute::Oif));
+        if let Some(gateway) = self.gateway {
+            message.attributes.push(RouteAttribute::Gateway(gateway.into()));
+        }
+        if let Some(source) = self.source {
+            message.attributes.push(RouteAttribute::PrefSource(source.into()));
+        }
+        if let Some(interface) = self.interface {
+            message.attributes.push(RouteAttribute::Oif(interface));
+        }
         message
     }
 }

@@ -24,7 +24,10 @@ pub struct PeerStats {
 impl PeerStats {
     /// The time since the last handshake, by the wall clock.
     pub fn handshake_age(&self) -> Option<Duration> {
-        let now = UNIX_EPOCH.elapsed().ok().filter(|_| self.handshake != 0)?;
+        if self.handshake == 0 {
+            return None;
+        }
+        let now = UNIX_EPOCH.elapsed().ok()?;
         Some(now.saturating_sub(Duration::from_secs(self.handshake)))
     }
 }
@@ -36,9 +39,10 @@ pub(super) async fn configure(
     tunnel: Option<(Arc<Tunnel>, TunnelOptions)>,
 ) -> anyhow::Result<()> {
     let port = tunnel.as_ref().map_or(0, |(tunnel, _)| tunnel.listen_port);
-    let result = match device.is_userspace {
-        true => userspace::configure(name, tunnel.as_ref()).await,
-        false => spawn_blocking(move || kernel::configure(device.index, tunnel.as_ref())).await?,
+    let result = if device.is_userspace {
+        userspace::configure(name, tunnel.as_ref()).await
+    } else {
+        spawn_blocking(move || kernel::configure(device.index, tunnel.as_ref())).await?
     };
     result.with_context(|| format!("cannot configure the device for listenPort {port}"))
 }
@@ -52,13 +56,13 @@ pub(super) async fn renew_session(
 ) -> anyhow::Result<()> {
     let mut other_key = tunnel.private_key;
     other_key.0[16] ^= 1;
+    let peer = tunnel.peer_public_key;
+
     for (key, keepalive) in [(other_key, 0), (tunnel.private_key, keepalive)] {
-        let peer = tunnel.peer_public_key;
-        let result = match device.is_userspace {
-            true => userspace::set_key(&tunnel.name, key, peer, keepalive).await,
-            false => {
-                spawn_blocking(move || kernel::set_key(device.index, key, peer, keepalive)).await?
-            }
+        let result = if device.is_userspace {
+            userspace::set_key(&tunnel.name, key, peer, keepalive).await
+        } else {
+            spawn_blocking(move || kernel::set_key(device.index, key, peer, keepalive)).await?
         };
         result.context("cannot start a handshake")?;
     }
@@ -67,9 +71,10 @@ pub(super) async fn renew_session(
 
 /// `None` if the device has no peer.
 pub(super) async fn stats(name: &str, device: TunnelDevice) -> anyhow::Result<Option<PeerStats>> {
-    let result = match device.is_userspace {
-        true => userspace::stats(name).await,
-        false => spawn_blocking(move || kernel::stats(device.index)).await?,
+    let result = if device.is_userspace {
+        userspace::stats(name).await
+    } else {
+        spawn_blocking(move || kernel::stats(device.index)).await?
     };
     result.context("cannot query the device")
 }

@@ -45,11 +45,13 @@ impl Driver for Tunnels {
         {
             outcome.failures.push(format!("failed to fence WireGuard tunnels: {error}"));
         }
+
         Box::pin(async move {
             self.connect(&to.wireguard, is_audit, |vip| fence.is_tunnel_open(vip)).await;
             outcome.failures.extend(self.errors().map(|(_, error)| error.clone()));
-            outcome
-                .fail(Self::retire(self, to.wireguard.stale.iter().take(MAX_REMOVALS)).await.err());
+
+            let stale = to.wireguard.stale.iter().take(MAX_REMOVALS);
+            outcome.fail(Self::retire(self, stale).await.err());
         })
     }
 
@@ -89,14 +91,7 @@ impl Feature for Tunnels {
 
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let Some(wireguard) = &applied.config.wireguard else { return };
-        let is_selected = |vip| {
-            let mut users =
-                applied.config.services.values().filter(|service| service.vips.contains(&vip));
-            applied
-                .selection
-                .is_none_or(|names| users.any(|service| names.contains(&service.name.to_string())))
-        };
-        let tunnels = wireguard.tunnels.iter().filter(|(vip, _)| is_selected(**vip));
+        let tunnels = wireguard.tunnels.iter().filter(|(vip, _)| is_selected(applied, **vip));
         status.wireguard = tunnels.map(|(_, tunnel)| describe(self, applied, tunnel)).collect();
         status.warnings.extend(wireguard.errors.iter().cloned());
     }
@@ -107,14 +102,14 @@ impl Feature for Tunnels {
 
     fn diagnose(status: &Status) -> Vec<Condition> {
         let fix = "compare the keys and endpoint in the Secret with `wg show` on the hub";
-        let finding = |tunnel: &TunnelStatus| {
-            Some(Code::TunnelDown.condition(
-                &tunnel.name,
-                format!("{}: {}", tunnel.name, tunnel.error.as_ref()?),
-                fix,
-            ))
-        };
-        status.wireguard.iter().filter_map(finding).collect()
+
+        let mut conditions = Vec::new();
+        for TunnelStatus { name, error, .. } in &status.wireguard {
+            if let Some(error) = error {
+                conditions.push(Code::TunnelDown.condition(name, format!("{name}: {error}"), fix));
+            }
+        }
+        conditions
     }
 
     fn clean_up<'a>(instance: &'a str, links: &'a Links) -> Option<Cleanup<'a>> {
@@ -126,29 +121,44 @@ impl Feature for Tunnels {
     }
 }
 
+/// Whether the status is to show a Service with this VIP.
+fn is_selected(applied: &Applied<'_>, vip: IpAddr) -> bool {
+    let Some(names) = applied.selection else { return true };
+    let mut users = applied.config.services.values().filter(|service| service.vips.contains(&vip));
+    users.any(|service| names.contains(&service.name.to_string()))
+}
+
 fn describe(driver: &Tunnels, applied: &Applied<'_>, tunnel: &Tunnel) -> TunnelStatus {
     let address = tunnel.vip.addr();
     let session = driver.session(&tunnel.name);
-    let stats = session.and_then(|it| it.stats);
+    let stats = session.and_then(|session| session.stats);
     let age = session.and_then(|session| session.liveness.handshake_age(Instant::now()));
-    let failure = driver.errors().find(|(vip, _)| **vip == address).map(|(_, it)| it.clone());
-    let error = failure.or_else(|| session?.error.clone());
-    let state = match age {
-        _ if error.is_some() => "down",
-        _ if !applied.config.vips.contains(&address) => "unused",
-        _ if !applied.fence.is_tunnel_open(&address) => "standby",
-        None => "connecting",
-        Some(_) => "up",
+
+    let error = match driver.errors().find(|(vip, _)| **vip == address) {
+        Some((_, error)) => Some(error.clone()),
+        None => session.and_then(|session| session.error.clone()),
     };
+    let state = if error.is_some() {
+        "down"
+    } else if !applied.config.vips.contains(&address) {
+        "unused"
+    } else if !applied.fence.is_tunnel_open(&address) {
+        "standby"
+    } else if age.is_none() {
+        "connecting"
+    } else {
+        "up"
+    };
+
     TunnelStatus {
         name: tunnel.name.clone(),
         address,
         endpoint: tunnel.endpoint,
         listen_port: tunnel.listen_port,
         state: state.to_owned(),
-        handshake_seconds: age.map(|it| it.as_secs()),
-        received_bytes: stats.map(|it| it.received),
-        sent_bytes: stats.map(|it| it.sent),
+        handshake_seconds: age.map(|age| age.as_secs()),
+        received_bytes: stats.map(|stats| stats.received),
+        sent_bytes: stats.map(|stats| stats.sent),
         error,
     }
 }

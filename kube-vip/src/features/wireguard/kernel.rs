@@ -51,28 +51,32 @@ pub(super) fn set_key(
 }
 
 fn peer((tunnel, options): &(Arc<Tunnel>, TunnelOptions)) -> WireguardPeer {
-    let allowed = |network: &IpNet| {
-        WireguardAllowedIp(vec![
-            Allowed::Family(if network.addr().is_ipv4() { Family::Ipv4 } else { Family::Ipv6 }),
-            Allowed::IpAddr(network.addr()),
-            Allowed::Cidr(network.prefix_len()),
-        ])
-    };
     let mut attributes = vec![
         Peer::PublicKey(tunnel.peer_public_key.0),
         Peer::PersistentKeepalive(options.keepalive),
-        Peer::AllowedIps(tunnel.allowed_ips.iter().map(allowed).collect()),
+        Peer::AllowedIps(tunnel.allowed_ips.iter().map(allowed_ip).collect()),
     ];
     attributes.extend(tunnel.endpoint.map(Peer::Endpoint));
     attributes.extend(options.preshared_key.map(|key| Peer::PresharedKey(key.0)));
     WireguardPeer(attributes)
 }
 
+fn allowed_ip(network: &IpNet) -> WireguardAllowedIp {
+    WireguardAllowedIp(vec![
+        Allowed::Family(if network.addr().is_ipv4() { Family::Ipv4 } else { Family::Ipv6 }),
+        Allowed::IpAddr(network.addr()),
+        Allowed::Cidr(network.prefix_len()),
+    ])
+}
+
 pub(super) fn stats(index: u32) -> io::Result<Option<PeerStats>> {
     let reply = request(WireguardCmd::GetDevice, vec![Device::IfIndex(index)], NLM_F_DUMP)?;
-    let peer =
-        reply.iter().find_map(|it| if let Device::Peers(all) = it { all.first() } else { None });
+    let peer = reply.iter().find_map(|attribute| match attribute {
+        Device::Peers(peers) => peers.first(),
+        _ => None,
+    });
     let Some(WireguardPeer(attributes)) = peer else { return Ok(None) };
+
     let mut stats = PeerStats::default();
     for attribute in attributes {
         match attribute {
@@ -88,14 +92,25 @@ pub(super) fn stats(index: u32) -> io::Result<Option<PeerStats>> {
 fn request(cmd: WireguardCmd, attributes: Vec<Device>, flags: u16) -> io::Result<Vec<Device>> {
     let socket = Socket::new(NETLINK_GENERIC)?;
     socket.connect(&SocketAddr::new(0, 0))?;
+
+    let mut message = GenlMessage::from_payload(WireguardMessage { cmd, attributes });
+    message.set_resolved_family_id(family_id(&socket)?);
+
+    let reply = exchange(&socket, message, flags)?;
+    Ok(reply.map(|reply| reply.attributes).unwrap_or_default())
+}
+
+fn family_id(socket: &Socket) -> io::Result<u16> {
     let nlas = vec![GenlCtrlAttrs::FamilyName(WireguardMessage::family_name().to_owned())];
     let query = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas });
-    let mut family = exchange(&socket, query, 0)?.into_iter().flat_map(|it| it.nlas);
-    let id =
-        family.find_map(|it| if let GenlCtrlAttrs::FamilyId(id) = it { Some(id) } else { None });
-    let mut message = GenlMessage::from_payload(WireguardMessage { cmd, attributes });
-    message.set_resolved_family_id(id.ok_or(io::ErrorKind::Unsupported)?);
-    Ok(exchange(&socket, message, flags)?.map(|it| it.attributes).unwrap_or_default())
+    let reply = exchange(socket, query, 0)?.ok_or(io::ErrorKind::Unsupported)?;
+
+    for attribute in reply.nlas {
+        if let GenlCtrlAttrs::FamilyId(id) = attribute {
+            return Ok(id);
+        }
+    }
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Returns the first reply. Later parts of a dump only continue the allowed IPs.
@@ -106,12 +121,16 @@ where
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | flags;
     request.finalize();
+
     let mut bytes = vec![0; request.buffer_len()];
     request.serialize(&mut bytes);
     socket.send(&bytes, 0)?;
+
+    let (bytes, _) = socket.recv_from_full()?;
     // A decoding error may quote the reply, which contains the private key.
-    let reply = NetlinkMessage::<GenlMessage<F>>::deserialize(&socket.recv_from_full()?.0);
-    match reply.map_err(|_| io::ErrorKind::InvalidData)?.payload {
+    let reply = NetlinkMessage::<GenlMessage<F>>::deserialize(&bytes)
+        .map_err(|_| io::ErrorKind::InvalidData)?;
+    match reply.payload {
         NetlinkPayload::InnerMessage(message) => Ok(Some(message.payload)),
         NetlinkPayload::Error(error) if error.code.is_some() => Err(error.to_io()),
         _ => Ok(None),

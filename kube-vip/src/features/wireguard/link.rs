@@ -19,42 +19,57 @@ const RP_FILTER: u16 = 8;
 
 /// Adopts a userspace device, or creates one in the kernel.
 pub(super) async fn set_up(name: &str, group: u32, mtu: u16) -> anyhow::Result<()> {
-    let (requests, socket) = (Requests::open()?, userspace::socket(name));
+    let requests = Requests::open()?;
     if if_nametoindex(name).is_err() {
-        let message = NewLink(LinkWireguard::new(name).link_group(group).down().build());
-        match requests.change("create it", message, NLM_F_CREATE | NLM_F_EXCL).await {
-            Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => bail!(
-                "the kernel lacks WireGuard; load the module wireguard, or run wireguard-go with {socket}"
-            ),
-            result => result?,
-        }
+        create(&requests, name, group).await?;
     }
+
     let index = if_nametoindex(name)?;
-    let link = || LinkUnspec::new_with_index(index);
-    let found = requests.get("read it", GetLink(link().build())).await?;
-    let is_ours =
-        matches!(found, Some(NewLink(it)) if it.attributes.contains(&LinkAttribute::Group(group)));
+    let socket = userspace::socket(name);
+    let is_ours = is_in_group(&requests, index, group).await?;
     ensure!(
         is_ours || Path::new(&socket).exists(),
         "another interface has this name; rename the tunnel, or mount {socket} for a userspace device"
     );
+
     // The main table has no route to most clients through this device. The larger of the two values counts.
     let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
-        .is_ok_and(|it| it.trim() != "0");
-    set_ipv4_parameter(index, RP_FILTER, if is_filtered { 2 } else { 0 })
-        .context("cannot set rp_filter")?;
-    let message = link().link_group(group).mtu(mtu.into()).up().build();
+        .is_ok_and(|value| value.trim() != "0");
+    let rp_filter = if is_filtered { 2 } else { 0 };
+    set_ipv4_parameter(index, RP_FILTER, rp_filter).context("cannot set rp_filter")?;
+
+    let message = LinkUnspec::new_with_index(index).link_group(group).mtu(mtu.into()).up().build();
     Ok(requests.change("bring it up", SetLink(message), 0).await?)
+}
+
+async fn create(requests: &Requests, name: &str, group: u32) -> anyhow::Result<()> {
+    let message = NewLink(LinkWireguard::new(name).link_group(group).down().build());
+    match requests.change("create it", message, NLM_F_CREATE | NLM_F_EXCL).await {
+        Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => bail!(
+            "the kernel lacks WireGuard; load the module wireguard, or run wireguard-go with {}",
+            userspace::socket(name)
+        ),
+        result => Ok(result?),
+    }
+}
+
+async fn is_in_group(requests: &Requests, index: u32, group: u32) -> anyhow::Result<bool> {
+    let message = GetLink(LinkUnspec::new_with_index(index).build());
+    let Some(NewLink(link)) = requests.get("read it", message).await? else { return Ok(false) };
+    Ok(link.attributes.contains(&LinkAttribute::Group(group)))
 }
 
 /// Its routes go with it. A userspace device is only set down, because deleting it would end its process.
 pub(super) async fn remove(name: &str, device: TunnelDevice) -> Result<(), NetlinkError> {
     let link = LinkUnspec::new_with_index(device.index);
-    let message = match device.is_userspace {
-        true => SetLink(link.link_group(0).down().build()),
-        false => DelLink(link.build()),
+    let message = if device.is_userspace {
+        SetLink(link.link_group(0).down().build())
+    } else {
+        DelLink(link.build())
     };
-    match Requests::open()?.change(&format!("remove WireGuard tunnel {name}"), message, 0).await {
+
+    let action = format!("remove WireGuard tunnel {name}");
+    match Requests::open()?.change(&action, message, 0).await {
         Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),
         result => result,
     }

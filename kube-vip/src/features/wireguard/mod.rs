@@ -89,32 +89,46 @@ impl Tunnels {
 
     /// Disconnects outdated devices, creates missing ones and writes the nftables rules.
     pub async fn build(&mut self, plan: &WireGuardPlan, is_audit: bool) {
-        self.failures.retain(|vip, failure| match failure.is_abandoned {
-            true => plan.ports.contains_key(vip) && failure.since.elapsed() < BACKOFF,
-            false => plan.owned.values().any(|it| it.config.vip.addr() == *vip),
-        });
-        let is_outdated = |name: &String, session: &mut Session| {
-            let wanted = plan.owned.get(name).filter(|it| it.has_address);
-            wanted.map(|it| (&it.config, it.device, it.epoch))
-                != Some((&session.config, Some(session.device), session.epoch))
-                || options_of(&self.options, &session.config) != session.options
-        };
-        let ended = self.sessions.extract_if(.., is_outdated).map(|(name, it)| (name, it.device));
-        let outdated: BTreeMap<_, _> = ended.chain(plan.stale.clone()).collect();
-        self.has_stale_rules |= !outdated.is_empty();
-        // A device that fails here is gone, or will be removed or reconfigured.
-        join_all(outdated.iter().map(|(name, it)| device::configure(name, *it, None))).await;
-        for tunnel in plan.owned.values().filter(|it| it.device.is_none()) {
+        self.forget_old_failures(plan);
+        self.disconnect_outdated(plan).await;
+
+        for tunnel in plan.owned.values().filter(|tunnel| tunnel.device.is_none()) {
             let mtu = options_of(&self.options, &tunnel.config).mtu;
             if let Err(error) = link::set_up(&tunnel.config.name, self.group, mtu).await {
                 self.fail(&tunnel.config, &error);
             }
         }
-        let tunnels = plan
-            .owned
-            .values()
-            .map(|tunnel| (tunnel.clone(), options_of(&self.options, &tunnel.config)));
-        self.rules.apply(&tunnels.collect(), is_audit);
+
+        let mut tunnels = Vec::new();
+        for tunnel in plan.owned.values() {
+            tunnels.push((tunnel.clone(), options_of(&self.options, &tunnel.config)));
+        }
+        self.rules.apply(&tunnels, is_audit);
+    }
+
+    fn forget_old_failures(&mut self, plan: &WireGuardPlan) {
+        self.failures.retain(|vip, failure| {
+            if failure.is_abandoned {
+                plan.ports.contains_key(vip) && failure.since.elapsed() < BACKOFF
+            } else {
+                plan.owned.values().any(|tunnel| tunnel.config.vip.addr() == *vip)
+            }
+        });
+    }
+
+    async fn disconnect_outdated(&mut self, plan: &WireGuardPlan) {
+        let ended = self.sessions.extract_if(.., |name, session| {
+            let options = options_of(&self.options, &session.config);
+            !plan.owned.get(name).is_some_and(|tunnel| session.matches(tunnel, options))
+        });
+        let mut outdated: BTreeMap<_, _> =
+            ended.map(|(name, session)| (name, session.device)).collect();
+        outdated.extend(plan.stale.clone());
+        self.has_stale_rules |= !outdated.is_empty();
+
+        // A device that fails here is gone, or will be removed or reconfigured.
+        let erasures = outdated.iter().map(|(name, device)| device::configure(name, *device, None));
+        join_all(erasures).await;
     }
 
     /// Connects the tunnels that are ready. `is_open` reports the fence of a VIP.
@@ -124,11 +138,13 @@ impl Tunnels {
         is_audit: bool,
         is_open: impl Fn(&IpAddr) -> bool,
     ) {
-        for tunnel in plan.owned.values().filter(|it| it.has_address) {
+        for tunnel in plan.owned.values().filter(|tunnel| tunnel.has_address) {
             let Some(device) = tunnel.device else { continue };
             let vip = tunnel.config.vip.addr();
             match self.connect_one(tunnel, device, is_audit, is_open(&vip)).await {
-                Ok(()) => drop(self.failures.remove(&vip)),
+                Ok(()) => {
+                    self.failures.remove(&vip);
+                }
                 Err(error) => self.fail(&tunnel.config, &error),
             }
         }
@@ -143,6 +159,7 @@ impl Tunnels {
     ) -> anyhow::Result<()> {
         self.rules.check()?;
         let options = options_of(&self.options, config);
+
         if let Some(session) = self.sessions.get(&config.name) {
             if is_audit {
                 routes::add(config, options.mark, device.index).await?;
@@ -151,38 +168,39 @@ impl Tunnels {
                 return Ok(());
             }
         }
+
         let endpoint = config.endpoint.context("peerEndpoint has not been resolved")?;
         ensure!(is_open, "its lease has not reached nftables");
+
         rules::remove_go_rules(&config.name);
         link::set_up(&config.name, self.group, options.mtu).await?;
         routes::replace(config, options.mark, device.index).await?;
         device::configure(&config.name, device, Some((Arc::clone(config), options))).await?;
+
         // WireGuard silently ignores such a peer.
         let stats = device::stats(&config.name, device).await?;
         ensure!(stats.is_some(), "peerPublicKey belongs to privateKey; use the hub's public key");
+
         info!(tunnel = config.name, %endpoint, "connecting to the WireGuard hub");
-        let liveness = Liveness::new(options.keepalive, Instant::now());
-        self.sessions.insert(
-            config.name.clone(),
-            Session {
-                config: Arc::clone(config),
-                device,
-                options,
-                epoch: *epoch,
-                liveness,
-                stats,
-                error: None,
-            },
-        );
+        let session = Session {
+            config: Arc::clone(config),
+            device,
+            options,
+            epoch: *epoch,
+            liveness: Liveness::new(options.keepalive, Instant::now()),
+            stats,
+            error: None,
+        };
+        self.sessions.insert(config.name.clone(), session);
         Ok(())
     }
 
     fn fail(&mut self, tunnel: &Tunnel, error: &anyhow::Error) {
         let vip = tunnel.vip.addr();
-        let since = self.failures.get(&vip).map_or_else(Instant::now, |it| it.since);
+        let since = self.failures.get(&vip).map_or_else(Instant::now, |failure| failure.since);
         let error = format!("failed to set up WireGuard tunnel {}: {error:#}", tunnel.name);
-        self.failures
-            .insert(vip, Failure { since, error, is_abandoned: since.elapsed() > SETUP_TIMEOUT });
+        let is_abandoned = since.elapsed() > SETUP_TIMEOUT;
+        self.failures.insert(vip, Failure { since, error, is_abandoned });
     }
 
     /// Removes these devices, and the routing rules of all former tunnels.
@@ -211,6 +229,7 @@ impl Tunnels {
         let own = links.iter().filter(|(_, link)| link.group == self.group);
         let stale = own.map(|(name, link)| (name.clone(), TunnelDevice::of(link))).collect();
         let plan = WireGuardPlan { stale, ..WireGuardPlan::default() };
+
         self.build(&plan, true).await;
         self.retire(&plan.stale).await?;
         self.rules.check()?;
@@ -229,12 +248,12 @@ impl Tunnels {
 
     /// Recent setup errors, by VIP.
     pub fn errors(&self) -> impl Iterator<Item = (&IpAddr, &String)> {
-        self.failures.iter().map(|(vip, it)| (vip, &it.error))
+        self.failures.iter().map(|(vip, failure)| (vip, &failure.error))
     }
 
     /// The VIPs that another host should try.
     pub fn abandoned(&self) -> impl Iterator<Item = &IpAddr> {
-        self.failures.iter().filter(|(_, it)| it.is_abandoned).map(|(vip, _)| vip)
+        self.failures.iter().filter(|(_, failure)| failure.is_abandoned).map(|(vip, _)| vip)
     }
 }
 
@@ -243,16 +262,27 @@ fn options_of(all: &BTreeMap<IpAddr, TunnelOptions>, tunnel: &Tunnel) -> TunnelO
 }
 
 impl Session {
+    fn matches(&self, tunnel: &OwnedTunnel, options: TunnelOptions) -> bool {
+        tunnel.has_address
+            && tunnel.config == self.config
+            && tunnel.device == Some(self.device)
+            && tunnel.epoch == self.epoch
+            && options == self.options
+    }
+
     async fn check(&mut self) -> anyhow::Result<()> {
         let Tunnel { name, peer: (host, port), .. } = &*self.config;
-        let stats = device::stats(name, self.device).await;
-        self.stats = stats.as_ref().ok().copied().flatten();
+        let result = device::stats(name, self.device).await;
+        self.stats = result.as_ref().ok().copied().flatten();
+        let stats = result?.context("another program has removed its peer")?;
+
         let now = Instant::now();
-        self.liveness.observe(stats?.context("another program has removed its peer")?, now);
+        self.liveness.observe(stats, now);
         if self.liveness.take_probe(now) {
             device::renew_session(self.device, Arc::clone(&self.config), self.options.keepalive)
                 .await?;
         }
+
         ensure!(
             !self.liveness.is_down(now),
             "no handshake with {host} port {port}; if the hub runs, check the keys on both sides, firewalls and the nodes' clocks"
@@ -262,9 +292,12 @@ impl Session {
 
     async fn poll(&mut self) {
         let error = self.check().await.err().map(|error| format!("{error:#}"));
+        if error == self.error {
+            return;
+        }
+
         let name = &self.config.name;
         match &error {
-            _ if error == self.error => {}
             Some(error) => warn!("WireGuard tunnel {name} is down: {error}"),
             None => info!("WireGuard tunnel {name} is up"),
         }

@@ -25,7 +25,8 @@ const METRIC: u32 = 1 << 21;
 
 /// The table and mark of a tunnel's rule. Go kube-vip and version 0.1.0 use the mark 0x10000 + table.
 fn selector(rule: &RuleMessage) -> Option<(u32, u32)> {
-    let (mut table, mut mark) = (0, 0);
+    let mut table = 0;
+    let mut mark = 0;
     for attribute in &rule.attributes {
         match attribute {
             RuleAttribute::Table(number) => table = *number,
@@ -33,51 +34,52 @@ fn selector(rule: &RuleMessage) -> Option<(u32, u32)> {
             _ => {}
         }
     }
+
     let is_ours = rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
         || mark.checked_sub(table) == Some(0x1_0000);
-    (is_ours && rule.attributes.contains(&RuleAttribute::Priority(PRIORITY)))
-        .then_some((table, mark))
+    let has_our_priority = rule.attributes.contains(&RuleAttribute::Priority(PRIORITY));
+    (is_ours && has_our_priority).then_some((table, mark))
 }
 
 /// Like [`add`], after deleting the device's earlier routes, and the rules with its table or mark.
 pub(super) async fn replace(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result<()> {
     let requests = Requests::open()?;
-    for route in list(&requests).await? {
+    for route in list_routes(&requests).await? {
         if route.header.protocol == RouteProtocol::Static
             && route.attributes.contains(&RouteAttribute::Oif(index))
         {
             requests.change("delete a route", DelRoute(route), 0).await?;
         }
     }
-    for rule in rules(&requests).await? {
-        if selector(&rule).is_some_and(|(table, other)| {
-            table == u32::from(tunnel.listen_port) || other == u32::from(mark)
-        }) {
+
+    for rule in list_rules(&requests).await? {
+        let Some((table, rule_mark)) = selector(&rule) else { continue };
+        if table == u32::from(tunnel.listen_port) || rule_mark == u32::from(mark) {
             requests.change("delete a routing rule", DelRule(rule), 0).await?;
         }
     }
+
     add(tunnel, mark, index).await
 }
 
 /// Adds the routes and the rule that are missing.
 pub(super) async fn add(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result<()> {
-    let (requests, table) = (Requests::open()?, u32::from(tunnel.listen_port));
-    let route = |to: &IpNet| {
-        let route =
-            RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.network(), to.prefix_len());
-        route.map(|it| it.output_interface(index).scope(RouteScope::Link))
-    };
+    let requests = Requests::open()?;
+    let table = u32::from(tunnel.listen_port);
+
     for network in &tunnel.allowed_ips {
-        let message = NewRoute(route(network)?.table_id(table).build());
-        create(&requests, &format!("route {network}"), message).await?;
+        let route = link_route(network, index)?.table_id(table);
+        create(&requests, &format!("route {network}"), NewRoute(route.build())).await?;
     }
+
+    let vip = tunnel.vip.addr();
     if is_network(&tunnel.vip) {
-        let route = route(&tunnel.vip)?.pref_source(tunnel.vip.addr())?.priority(METRIC + table);
+        let route = link_route(&tunnel.vip, index)?.pref_source(vip)?.priority(METRIC + table);
         create(&requests, "route the VIP's network", NewRoute(route.build())).await?;
     }
+
     let mut rule = RuleMessage::default();
-    rule.header.family =
-        if tunnel.vip.addr().is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    rule.header.family = if vip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     rule.header.action = RuleAction::ToTable;
     rule.attributes = vec![
         RuleAttribute::Priority(PRIORITY),
@@ -87,6 +89,12 @@ pub(super) async fn add(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result
         RuleAttribute::Protocol(PROTOCOL),
     ];
     Ok(create(&requests, "add its routing rule", NewRule(rule)).await?)
+}
+
+fn link_route(to: &IpNet, index: u32) -> anyhow::Result<RouteMessageBuilder<IpAddr>> {
+    let route =
+        RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.network(), to.prefix_len())?;
+    Ok(route.output_interface(index).scope(RouteScope::Link))
 }
 
 async fn create(
@@ -103,26 +111,38 @@ async fn create(
 /// Deletes the rules whose table is empty. Another instance's are safe: they are listed first, and added last.
 pub(super) async fn remove_unused_rules() -> Result<(), NetlinkError> {
     let requests = Requests::open()?;
-    let rules = rules(&requests).await?;
-    let routes = list(&requests).await?;
+    let rules = list_rules(&requests).await?;
+    let routes = list_routes(&requests).await?;
+
     for rule in rules {
-        let mut routes = routes.iter().filter(|it| it.header.address_family == rule.header.family);
-        if let Some((table, _)) = selector(&rule)
-            && !routes.any(|it| it.attributes.contains(&RouteAttribute::Table(table)))
-        {
+        let Some((table, _)) = selector(&rule) else { continue };
+        let is_used = routes.iter().any(|route| {
+            route.header.address_family == rule.header.family
+                && route.attributes.contains(&RouteAttribute::Table(table))
+        });
+        if !is_used {
             requests.change("delete a routing rule", DelRule(rule), 0).await?;
         }
     }
     Ok(())
 }
 
-async fn rules(requests: &Requests) -> Result<Vec<RuleMessage>, NetlinkError> {
-    let all =
-        requests.dump("list routing rules", GetRule(RuleMessage::default())).await?.into_iter();
-    Ok(all.filter_map(|it| if let NewRule(rule) = it { Some(rule) } else { None }).collect())
+async fn list_rules(requests: &Requests) -> Result<Vec<RuleMessage>, NetlinkError> {
+    let mut rules = Vec::new();
+    for message in requests.dump("list routing rules", GetRule(RuleMessage::default())).await? {
+        if let NewRule(rule) = message {
+            rules.push(rule);
+        }
+    }
+    Ok(rules)
 }
 
-async fn list(requests: &Requests) -> Result<Vec<RouteMessage>, NetlinkError> {
-    let all = requests.dump("list routes", GetRoute(RouteMessage::default())).await?.into_iter();
-    Ok(all.filter_map(|it| if let NewRoute(route) = it { Some(route) } else { None }).collect())
+async fn list_routes(requests: &Requests) -> Result<Vec<RouteMessage>, NetlinkError> {
+    let mut routes = Vec::new();
+    for message in requests.dump("list routes", GetRoute(RouteMessage::default())).await? {
+        if let NewRoute(route) = message {
+            routes.push(route);
+        }
+    }
+    Ok(routes)
 }

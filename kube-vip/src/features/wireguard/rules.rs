@@ -10,10 +10,12 @@
 //!
 //! SYNs get the tunnel's MSS in both directions, since ICMP errors are often filtered.
 
+use std::collections::BTreeSet;
+
 use anyhow::bail;
 use kube_vip_common::mark::AGENT_PRIORITY;
 
-use crate::config::TunnelOptions;
+use crate::config::{TransportAddr, TunnelOptions};
 use crate::linux::netfilter::Expression::{
     ClampMss, Compare, Do, In, Load, Mask, Masquerade, Put, Segment, SetConnectionMark, SetMark,
     SetPriority, Track,
@@ -84,8 +86,9 @@ impl Rules {
     /// Replaces the tables if the tunnels have changed. An audit also restores deleted ones.
     pub(super) fn apply(&mut self, tunnels: &Tunnels, is_audit: bool) {
         let is_same = matches!(&self.written, Some(Ok(written)) if written == tunnels);
-        if !is_same || is_audit && !tunnels.is_empty() {
-            self.written = Some(self.write(tunnels, is_same).map(|()| tunnels.clone()));
+        if !is_same || (is_audit && !tunnels.is_empty()) {
+            let result = self.write(tunnels, is_same);
+            self.written = Some(result.map(|()| tunnels.clone()));
         }
     }
 
@@ -102,26 +105,36 @@ impl Rules {
             Err(_) if tunnels.is_empty() => return Ok(()),
             filter => filter?,
         };
+
         for family in [Family::Ipv4, Family::Ipv6] {
             let table = Table { family, name: &self.name };
-            let own = tunnels.iter().filter(|(tunnel, _)| {
-                tunnel.config.vip.addr().is_ipv4() == (family == Family::Ipv4)
-            });
-            let own: Vec<_> = own.filter_map(|it| Some((it, it.0.device?.index))).collect();
+            let mut own = Vec::new();
+            for (tunnel, options) in tunnels {
+                let is_of_family = tunnel.config.vip.addr().is_ipv4() == (family == Family::Ipv4);
+                if is_of_family && let Some(device) = tunnel.device {
+                    own.push((tunnel, options, device.index));
+                }
+            }
+
+            let exists = filter.has(table)?;
+            let is_up_to_date = if exists { is_same } else { own.is_empty() };
+            if is_up_to_date {
+                continue;
+            }
+
             let mut batch = Batch::new();
-            match filter.has(table)? {
-                true if is_same => continue,
-                true => batch.delete_table(table),
-                false if own.is_empty() => continue,
-                false => {}
+            if exists {
+                batch.delete_table(table);
             }
             if !own.is_empty() {
                 batch.add_table(table, false);
-                CHAINS
-                    .into_iter()
-                    .for_each(|(name, hook)| batch.add_chain(table, name, Some(hook)));
+                for (name, hook) in CHAINS {
+                    batch.add_chain(table, name, Some(hook));
+                }
             }
-            own.into_iter().for_each(|(tunnel, index)| add(&mut batch, table, tunnel, index));
+            for (tunnel, options, index) in own {
+                add(&mut batch, table, tunnel, options, index);
+            }
             filter.change(batch)?;
         }
         Ok(())
@@ -132,57 +145,82 @@ const fn equals(value: &[u8]) -> Expression<'_> {
     Compare(ONE, Comparison::Equal, value)
 }
 
+/// Adds a set of ports, and returns its name.
+fn add_port_set(
+    batch: &mut Batch,
+    table: Table<'_>,
+    kind: &str,
+    tunnel: &OwnedTunnel,
+    ports: &BTreeSet<TransportAddr>,
+) -> String {
+    let name = format!("{kind}-{}", tunnel.config.listen_port);
+    batch.add_set(table, port_set(&name, tunnel.config.vip.addr().is_ipv4()));
+    for (address, port, protocol) in ports {
+        let key = &key(*address, *port, *protocol);
+        batch.add_element(table, &name, Element { key, verdict: None, lifetime: None });
+    }
+    name
+}
+
+fn set_priority(priority: &[u8]) -> [Expression<'_>; 2] {
+    [Put(ONE, priority), SetPriority(ONE)]
+}
+
 fn add(
     batch: &mut Batch,
     table: Table<'_>,
-    (tunnel, options): &(OwnedTunnel, TunnelOptions),
+    tunnel: &OwnedTunnel,
+    options: &TunnelOptions,
     index: u32,
 ) {
-    let (vip, port) = (tunnel.config.vip.addr(), tunnel.config.listen_port);
-    let [backends, local] = ["backends", "local"].map(|it| format!("{it}-{port}"));
-    for (name, all) in [(&backends, &tunnel.backends), (&local, &tunnel.local)] {
-        batch.add_set(table, port_set(name, vip.is_ipv4()));
-        for (address, port, protocol) in all {
-            let key = &key(*address, *port, *protocol);
-            batch.add_element(table, name, Element { key, verdict: None, lifetime: None });
-        }
-    }
-    let [index, mark] = [index, options.mark.into()].map(u32::to_ne_bytes);
-    let mss = (options.mtu - if vip.is_ipv4() { 40 } else { 60 }).to_be_bytes();
+    let backends = add_port_set(batch, table, "backends", tunnel, &tunnel.backends);
+    let local = add_port_set(batch, table, "local", tunnel, &tunnel.local);
+
+    let vip = tunnel.config.vip.addr();
+    let address = octets(&vip);
+    let index = index.to_ne_bytes();
+    let mark = u32::from(options.mark).to_ne_bytes();
+    let headers_length = if vip.is_ipv4() { 40 } else { 60 };
+    let mss = (options.mtu - headers_length).to_be_bytes();
+    let icmp = [if vip.is_ipv4() { 1 } else { 58 }];
+
+    let destination = &destination(vip.is_ipv4());
     let inbound = &[Load(Meta::InputInterface, ONE), equals(&index)];
     let tracked = &[Track(ConntrackKey::Mark, ONE), equals(&mark)];
-    let (set_mark, clamp) = (&[Put(ONE, &mark), SetMark(ONE)], &[Put(ONE, &mss), ClampMss(ONE)]);
-    let destination = &destination(vip.is_ipv4());
+    let to_vip = &[destination[0], equals(&address)];
+    let listed = &[&destination[..], &[In(ONE, &backends)]].concat();
+    let is_balanced = &[Load(Meta::Priority, ONE), equals(&BALANCED)];
+    let is_unlabelled = &[Load(Meta::Priority, ONE), equals(&[0; 4])];
+    let set_mark = &[Put(ONE, &mark), SetMark(ONE)];
+    let clamp = &[Put(ONE, &mss), ClampMss(ONE)];
+
     let mut rule =
         |chain, parts: &[&[Expression<'_>]]| batch.add_rule(table, chain, &parts.concat());
 
     rule("early", &[inbound, set_mark]);
-    let address = octets(&vip);
-    let to_vip = &[destination[0], equals(&address)];
-    let listed = &[&destination[..], &[In(ONE, &backends)]].concat();
-    let label = |priority| [Put(ONE, priority), SetPriority(ONE)];
-    let icmp = [if vip.is_ipv4() { 1 } else { 58 }];
-    let is_balanced = &[Load(Meta::Priority, ONE), equals(&BALANCED)];
-    rule("admit", &[inbound, to_vip, listed, &label(&BALANCED)]);
+
+    rule("admit", &[inbound, to_vip, listed, &set_priority(&BALANCED)]);
     rule("admit", &[inbound, is_balanced, listed, &[ACCEPT]]);
     rule("admit", &[inbound, is_balanced, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
-    rule("admit", &[inbound, &label(&[0; 4]), to_vip, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
+    rule(
+        "admit",
+        &[inbound, &set_priority(&[0; 4]), to_vip, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]],
+    );
     rule("admit", &[inbound, to_vip, &[Load(Meta::Transport, ONE), equals(&icmp), ACCEPT]]);
     if options.host_ports {
         rule("admit", &[inbound, &IS_NODE_PORT, &[DROP]]);
         rule("admit", &[inbound, to_vip, &[ACCEPT]]);
     }
     rule("admit", &[inbound, &[DROP]]);
-    rule(
-        "late",
-        &[inbound, &[Load(Meta::Priority, ONE), equals(&[0; 4])], &IS_NEW, &IS_TRANSLATED, &[DROP]],
-    );
+
+    rule("late", &[inbound, is_unlabelled, &IS_NEW, &IS_TRANSLATED, &[DROP]]);
     rule("late", &[inbound, &IS_SYN, clamp]);
     rule("late", &[inbound, &[Put(ONE, &mark), SetConnectionMark(ONE)]]);
     rule("late", &[inbound, &[Put(ONE, &[0; 4]), SetMark(ONE), SetPriority(ONE), ACCEPT]]);
     for chain in ["late", "output"] {
         rule(chain, &[tracked, &IS_REPLY, set_mark, &IS_SYN, clamp]);
     }
+
     rule("leaving", &[inbound, destination, &[In(ONE, &local), ACCEPT]]);
     rule("leaving", &[inbound, &[Masquerade]]);
 }
@@ -190,9 +228,13 @@ fn add(
 /// Empties the chains that Go kube-vip has left for a device, which would send connections to former Pods.
 pub(super) fn remove_go_rules(device: &str) {
     let Ok(filter) = Filter::open() else { return };
-    let tables = [(Family::Ipv4, "kube_vip_v4"), (Family::Ipv6, "kube_vip_v6")];
-    let tables = tables.into_iter().map(|(family, name)| Table { family, name });
-    for table in tables.filter(|it| filter.has(*it).unwrap_or(false)) {
+
+    for (family, name) in [(Family::Ipv4, "kube_vip_v4"), (Family::Ipv6, "kube_vip_v6")] {
+        let table = Table { family, name };
+        if !filter.has(table).unwrap_or(false) {
+            continue;
+        }
+
         for chain in ["dnat", "input", "post", "mpre", "mout"] {
             let mut batch = Batch::new();
             batch.empty_chain(table, &format!("kvip_{chain}_{device}"));

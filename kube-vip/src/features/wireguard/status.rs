@@ -31,13 +31,13 @@ pub struct TunnelStatus {
 
 pub(super) fn render(out: &mut String, tunnels: &[TunnelStatus], style: Style) {
     let mut table = Table::new(&["WIREGUARD", "VIP", "HUB", "HANDSHAKE", "STATE"]);
-    for it in tunnels {
+    for tunnel in tunnels {
         table.row([
-            Cell::plain(&it.name),
-            Cell::plain(it.address.to_string()),
-            optional(it.endpoint),
-            optional(it.handshake_seconds.map(|it| duration(it) + " ago")),
-            state(&it.state, it.error.as_deref()),
+            Cell::plain(&tunnel.name),
+            Cell::plain(tunnel.address.to_string()),
+            optional(tunnel.endpoint),
+            optional(tunnel.handshake_seconds.map(|seconds| duration(seconds) + " ago")),
+            state(&tunnel.state, tunnel.error.as_deref()),
         ]);
     }
     table.print(out, style);

@@ -23,16 +23,19 @@ pub(super) async fn configure(
     name: &str,
     tunnel: Option<&(Arc<Tunnel>, TunnelOptions)>,
 ) -> io::Result<()> {
+    let private_key = tunnel.map_or(TunnelKey([0; 32]), |(tunnel, _)| tunnel.private_key);
+    let listen_port = tunnel.map_or(0, |(tunnel, _)| tunnel.listen_port);
     let mut lines = vec![
         "set=1\nreplace_peers=true".to_owned(),
         format!("fwmark={}", Tunnel::MARK),
-        format!("private_key={}", hex(tunnel.map_or(TunnelKey([0; 32]), |it| it.0.private_key))),
-        format!("listen_port={}", tunnel.map_or(0, |it| it.0.listen_port)),
+        format!("private_key={}", hex(private_key)),
+        format!("listen_port={listen_port}"),
     ];
+
     if let Some((tunnel, options)) = tunnel {
         lines.push(format!("public_key={}", hex(tunnel.peer_public_key)));
-        lines.extend(tunnel.endpoint.map(|it| format!("endpoint={it}")));
-        lines.extend(tunnel.allowed_ips.iter().map(|it| format!("allowed_ip={it}")));
+        lines.extend(tunnel.endpoint.map(|endpoint| format!("endpoint={endpoint}")));
+        lines.extend(tunnel.allowed_ips.iter().map(|network| format!("allowed_ip={network}")));
         lines.extend(options.preshared_key.map(|key| format!("preshared_key={}", hex(key))));
         lines.push(format!("persistent_keepalive_interval={}", options.keepalive));
     }
@@ -61,7 +64,7 @@ pub(super) async fn stats(name: &str) -> io::Result<Option<PeerStats>> {
 }
 
 pub(crate) fn parse_stats(reply: &str) -> Option<PeerStats> {
-    let number = |key| value(reply, key).and_then(|it| it.parse().ok()).unwrap_or(0);
+    let number = |key| value(reply, key).and_then(|text| text.parse().ok()).unwrap_or(0);
     value(reply, "public_key").map(|_| PeerStats {
         handshake: number("last_handshake_time_sec"),
         received: number("rx_bytes"),
@@ -82,7 +85,8 @@ async fn request(name: &str, text: &str) -> io::Result<String> {
         stream.take(MAX_REPLY).read_to_string(&mut reply).await
     };
     timeout(TIMEOUT, exchange).await??;
-    match value(&reply, "errno").and_then(|it| it.parse::<i32>().ok()) {
+
+    match value(&reply, "errno").and_then(|text| text.parse::<i32>().ok()) {
         Some(0) => Ok(reply),
         Some(errno) => Err(io::Error::from_raw_os_error(errno.saturating_abs())),
         None => Err(io::ErrorKind::InvalidData.into()),

@@ -84,6 +84,16 @@ struct LastConnection {
     here: bool,
 }
 
+/// What a client's latest connection does to its session.
+enum Change {
+    /// The backend is the same, and the session was replicated recently.
+    Repeated,
+    /// The backend is the same, but the session is due to be replicated again.
+    Refreshed,
+    /// The client is new, or has another backend.
+    Moved,
+}
+
 /// The desired `AFFINITIES` entries of a frontend.
 pub(crate) struct Entries {
     pub(crate) port: TransportAddr,
@@ -107,8 +117,9 @@ impl Sessions {
         let mut table_state = self.table_state();
         let clients = table_state.ports.entry(port).or_default();
         clients.timeout = timeout.as_secs() as u32;
-        let same = clients.recipe.replace(Arc::clone(recipe)).is_some_and(|known| known == *recipe);
-        if !same {
+
+        let previous = clients.recipe.replace(Arc::clone(recipe));
+        if previous.is_none_or(|previous| previous != *recipe) {
             table_state.due.insert(port);
         }
     }
@@ -164,13 +175,20 @@ impl Sessions {
 
     /// Scans the flow maps for new sessions, and expires old ones.
     pub fn look(&self) -> Result<(), SysError> {
-        let (Some(records), ports) = (self.0.records.get(), self.ports()) else { return Ok(()) };
+        let Some(records) = self.0.records.get() else { return Ok(()) };
+        let ports = self.ports();
+
         // NAT flows are already replicated, so their sessions are not sent again.
         for delivered in [true, false] {
             let mut found = Vec::new();
             records.visits(delivered, |flow, server, seen| {
-                found.extend(session(flow, server, seen).filter(|it| ports.contains(&it.port)));
+                if let Some(session) = session(flow, server, seen)
+                    && ports.contains(&session.port)
+                {
+                    found.push(session);
+                }
             })?;
+
             if !delivered {
                 self.table_state().remove_superseded(&mut found);
             }
@@ -195,7 +213,11 @@ impl Sessions {
 
         let mut found = Vec::new();
         records.half_open(|flow, server, seen| {
-            found.extend(session(flow, server, seen).filter(|it| ports.contains(&it.port)));
+            if let Some(session) = session(flow, server, seen)
+                && ports.contains(&session.port)
+            {
+                found.push(session);
+            }
         })?;
 
         self.table_state().limit_datagrams(&mut found, clock::seconds());
@@ -205,13 +227,15 @@ impl Sessions {
 
     /// Records the session of a flow. Returns false unless the flow has a local backend and affinity is in use.
     pub fn follow_up(&self, key: &Key) -> bool {
-        let records = self.0.records.get().filter(|_| !self.are_unused());
-        let found = records.and_then(|records| records.delivery(key).ok().flatten());
-        let found = found.and_then(|(flow, server, seen)| session(&flow, server, seen));
-        found.is_some_and(|session| {
-            self.note([session], true);
-            true
-        })
+        let Some(records) = self.0.records.get() else { return false };
+        if self.are_unused() {
+            return false;
+        }
+
+        let Ok(Some((flow, server, seen))) = records.delivery(key) else { return false };
+        let Some(session) = session(&flow, server, seen) else { return false };
+        self.note([session], true);
+        true
     }
 
     /// Records sessions. `here` is true if their backends are on this host.
@@ -231,11 +255,15 @@ impl Sessions {
     /// The sessions whose backend is on this host.
     pub fn delivered(&self) -> Vec<Session> {
         let table_state = self.table_state();
-        let all = table_state.ports.iter().flat_map(|(port, clients)| {
-            let here = clients.last.iter().filter(|(_, last)| last.here);
-            here.map(|(client, last)| last.of(*port, *client))
-        });
-        all.collect()
+        let mut sessions = Vec::new();
+        for (port, clients) in &table_state.ports {
+            for (client, last) in &clients.last {
+                if last.here {
+                    sessions.push(last.to_session(*port, *client));
+                }
+            }
+        }
+        sessions
     }
 
     /// Removes timed-out sessions.
@@ -257,8 +285,8 @@ impl SessionTable {
         let mut sessions = Vec::new();
         let mut latest = BTreeMap::new();
         for session in found {
-            if self.ports.get(&session.port).is_some_and(|clients| clients.shared_table().is_some())
-            {
+            let is_shared = self.ports.get(&session.port).and_then(Clients::shared_table).is_some();
+            if is_shared {
                 let (vip, ..) = session.port;
                 let seen = latest.entry((vip, session.client, session.server.ip())).or_default();
                 *seen = session.seen.max(*seen);
@@ -322,77 +350,76 @@ impl SessionTable {
     /// Records sessions, and returns whether `AFFINITIES` needs an update.
     fn record_sessions(&mut self, found: impl IntoIterator<Item = Session>, here: bool) -> bool {
         let mut moved = BTreeMap::<TransportAddr, Vec<Session>>::new();
-        let mut strayed = false;
+        let mut needs_update = false;
+
         for session in found {
             let Some(clients) = self.ports.get_mut(&session.port) else { continue };
-            let Session { port, client, server, seen } = session;
-            let before = clients.last.get(&client).copied();
-            if before.is_some_and(|last| !clients.is_later(&session, here, &last)) {
-                continue;
+            let Some(change) = clients.record(&session, here) else { continue };
+
+            match change {
+                Change::Repeated => continue,
+                Change::Refreshed => {}
+                Change::Moved => moved.entry(session.port).or_default().push(session),
             }
-            let same = before.filter(|before| before.server == server);
-            // Flow records outlive their Pod, and must not displace a session with a live one.
-            if here && same.is_none() && !clients.has_backend(server) {
-                continue;
-            }
-            let is_changed = same.is_none_or(|it| {
-                seen >= it.replicated_at + (clients.timeout / REFRESHES_PER_TIMEOUT).max(1)
-            });
-            let replicated_at =
-                if is_changed { seen } else { same.map_or(seen, |it| it.replicated_at) };
-            clients.last.insert(client, LastConnection { server, seen, replicated_at, here });
-            if same.is_none() {
-                moved.entry(port).or_default().push(session);
-            }
-            if is_changed && here {
+            if here {
                 self.news.push(session);
             }
+
             // Refresh the entry's timestamp, from which a restarted agent restores the session.
-            if is_changed && clients.entered.contains(&client) {
-                self.due.insert(port);
-                strayed = true;
+            if clients.entered.contains(&session.client) {
+                self.due.insert(session.port);
+                needs_update = true;
             }
         }
-        for (port, some) in moved {
-            if self.ports.get(&port).is_some_and(|clients| clients.would_remap(&some)) {
+
+        for (port, sessions) in moved {
+            if self.ports.get(&port).is_some_and(|clients| clients.would_remap(&sessions)) {
                 self.due.insert(port);
-                strayed = true;
+                needs_update = true;
             }
         }
+
         self.evict_oldest();
-        strayed
+        needs_update
     }
 
     fn evict_oldest(&mut self) {
-        let count = self.count();
         // Without peers, this queue is never drained.
         self.news.truncate(MAX_SESSIONS);
+
+        let count = self.count();
         if count <= MAX_SESSIONS {
             return;
         }
+
         // Break ties by frontend and client, so that all hosts evict the same sessions.
-        let all = self.ports.iter().flat_map(|(port, clients)| {
-            clients.last.iter().map(|(client, last)| (last.seen, *port, *client))
-        });
-        let mut all: Vec<_> = all.collect();
-        let (_, youngest, _) = all.select_nth_unstable(count - MAX_SESSIONS * 3 / 4);
+        let mut ranks = Vec::new();
+        for (port, clients) in &self.ports {
+            ranks.extend(clients.last.iter().map(|(client, last)| (last.seen, *port, *client)));
+        }
+        let (_, youngest_evicted, _) = ranks.select_nth_unstable(count - MAX_SESSIONS * 3 / 4);
+
         for (port, clients) in &mut self.ports {
-            clients.last.retain(|client, last| (last.seen, *port, *client) > *youngest);
+            clients.last.retain(|client, last| (last.seen, *port, *client) > *youngest_evicted);
         }
     }
 
     /// Removes timed-out sessions, and returns whether any had a map entry.
     fn expire(&mut self, now: u32) -> bool {
-        let mut gone = false;
-        for (port, clients) in self.ports.iter_mut().filter(|(_, it)| it.recipe.is_some()) {
+        let mut needs_update = false;
+        for (port, clients) in &mut self.ports {
+            if clients.recipe.is_none() {
+                continue;
+            }
+
             let Clients { last, entered, timeout, .. } = clients;
             last.retain(|_, last| now.saturating_sub(last.seen) <= *timeout);
             if entered.iter().any(|client| !last.contains_key(client)) {
                 self.due.insert(*port);
-                gone = true;
+                needs_update = true;
             }
         }
-        gone
+        needs_update
     }
 }
 
@@ -404,7 +431,7 @@ fn session(flow: &Flow, server: SocketAddr, seen: u32) -> Option<Session> {
 }
 
 impl LastConnection {
-    fn of(self, port: TransportAddr, client: IpAddr) -> Session {
+    fn to_session(self, port: TransportAddr, client: IpAddr) -> Session {
         Session { port, client, server: self.server, seen: self.seen }
     }
 }
@@ -418,6 +445,34 @@ impl Clients {
         let entries = self.recipe.iter().flat_map(|recipe| recipe.entries());
         let serving = entries.filter(|entry| entry.weight > 0 && !entry.is_down);
         serving.map(|entry| SocketAddr::new(entry.address, entry.port)).collect()
+    }
+
+    /// Stores a session as its client's last connection; `None` if the known one takes precedence.
+    fn record(&mut self, session: &Session, here: bool) -> Option<Change> {
+        let Session { client, server, seen, .. } = *session;
+        let previous = self.last.get(&client).copied();
+        if previous.is_some_and(|last| !self.is_later(session, here, &last)) {
+            return None;
+        }
+
+        let mut connection = LastConnection { server, seen, replicated_at: seen, here };
+        let change = match previous {
+            Some(previous) if previous.server == server => {
+                let refresh_interval = (self.timeout / REFRESHES_PER_TIMEOUT).max(1);
+                if seen >= previous.replicated_at + refresh_interval {
+                    Change::Refreshed
+                } else {
+                    connection.replicated_at = previous.replicated_at;
+                    Change::Repeated
+                }
+            }
+            // Flow records outlive their Pod, and must not displace a session with a live one.
+            _ if here && !self.has_backend(server) => return None,
+            _ => Change::Moved,
+        };
+
+        self.last.insert(client, connection);
+        Some(change)
     }
 
     /// Times are whole seconds. Within one, a client has moved to the backend that still serves. The address decides
@@ -438,27 +493,25 @@ impl Clients {
     }
 
     fn entries(&mut self, port: TransportAddr) -> Entries {
-        let by_client = match &self.recipe {
-            Some(recipe) if !self.last.is_empty() => {
-                let last = self.last.iter().map(|(client, last)| last.of(port, *client));
-                let replicated_at =
-                    |client: &IpAddr| self.last.get(client).map_or(0, |last| last.replicated_at);
-                strays(recipe, last)
-                    .map(|(it, slot)| {
-                        (it.client, Affinity { slot, seen: replicated_at(&it.client) })
-                    })
-                    .collect()
+        let mut by_client = BTreeMap::new();
+        if let Some(recipe) = &self.recipe
+            && !self.last.is_empty()
+        {
+            let sessions = self.last.iter().map(|(client, last)| last.to_session(port, *client));
+            for (Session { client, .. }, slot) in strays(recipe, sessions) {
+                let seen = self.last.get(&client).map_or(0, |last| last.replicated_at);
+                by_client.insert(client, Affinity { slot, seen });
             }
-            _ => BTreeMap::new(),
-        };
+        }
+
         self.entered = by_client.keys().copied().collect();
         Entries { port, size: self.recipe.as_ref().map(|recipe| recipe.size), by_client }
     }
 
     /// Whether the table maps any of these clients to a different backend.
-    fn would_remap(&self, some: &[Session]) -> bool {
-        let recipe = self.recipe.as_ref();
-        recipe.is_some_and(|recipe| strays(recipe, some.iter().copied()).next().is_some())
+    fn would_remap(&self, sessions: &[Session]) -> bool {
+        let Some(recipe) = &self.recipe else { return false };
+        strays(recipe, sessions.iter().copied()).next().is_some()
     }
 }
 
@@ -467,17 +520,20 @@ fn strays(
     recipe: &TableSpec,
     sessions: impl Iterator<Item = Session>,
 ) -> impl Iterator<Item = (Session, Slot)> {
-    let serving = recipe.entries().filter(|it| it.weight > 0 && !it.is_down);
-    let serving: HashMap<_, _> = serving
-        .map(|it| (SocketAddr::new(it.address, it.port), Slot::on_any_node(it.backend, it.node)))
-        .collect();
-    let (slots, seed, size) = (recipe.table().slots, recipe.seed, recipe.size.slots());
+    let mut serving = HashMap::new();
+    for entry in recipe.entries().filter(|entry| entry.weight > 0 && !entry.is_down) {
+        let server = SocketAddr::new(entry.address, entry.port);
+        serving.insert(server, Slot::on_any_node(entry.backend, entry.node));
+    }
+
+    let slots = recipe.table().slots;
     sessions.filter_map(move |session| {
         let slot = *serving.get(&session.server)?;
-        let own = slots.get(hash::of_client(seed, session.client).slot(size) as usize)?;
+        let index = hash::of_client(recipe.seed, session.client).slot(recipe.size.slots());
+        let hashed = slots.get(index as usize)?;
 
         // The hashed slot's host may have older connections of the client, so unknown segments must look there.
-        (own.backend() != slot.backend()).then_some((session, slot.with_history(false)))
+        (hashed.backend() != slot.backend()).then_some((session, slot.with_history(false)))
     })
 }
 

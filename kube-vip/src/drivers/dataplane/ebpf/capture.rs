@@ -28,8 +28,8 @@ pub(crate) struct Capture {
     pattern: u32,
     started: u64,
     lost_earlier: u64,
-    /// The control map's pin and id.
-    pin: (PathBuf, u32),
+    control_pin: PathBuf,
+    control_id: u32,
     /// A ring buffer has one consumer.
     _lock: File,
 }
@@ -38,48 +38,67 @@ fn open(path: &Path) -> Result<MapData> {
     MapData::from_pin(path).with_context(|| format!("failed to open {}", path.display()))
 }
 
+/// The last four bytes of an address, in network order; 0 matches all frames.
+fn pattern(address: Option<IpAddr>) -> u32 {
+    match address {
+        None => 0,
+        Some(IpAddr::V4(address)) => address.to_bits().to_be(),
+        Some(IpAddr::V6(address)) => (address.to_bits() as u32).to_be(),
+    }
+}
+
 impl Capture {
     /// The kernel skips most frames that do not contain `address`.
     pub(crate) fn start(instance: &str, address: Option<IpAddr>) -> Result<Self> {
-        let pins = Pins::of(instance).filter(|it| it.maps().exists());
-        let path =
-            pins.as_ref().ok_or_else(|| DryRunError::NotPinned(Pins::all().join(instance)))?.maps();
+        let Some(pins) = Pins::of(instance).filter(|pins| pins.maps().exists()) else {
+            return Err(DryRunError::NotPinned(Pins::all().join(instance)).into());
+        };
+        let path = pins.maps();
         ensure!(
             !has_other_object(path, &object::fingerprint()),
             "{}; use the agent's binary",
             DryRunError::Other
         );
+
         let lock =
             File::open(path).with_context(|| format!("failed to open {}", path.display()))?;
         lock.try_lock().context("another capture is running; stop it first")?;
-        let control = open(&path.join(PIN))?;
+
+        let control_pin = path.join(PIN);
+        let control = open(&control_pin)?;
+        let control_id = control.info()?.id();
+        let control = Map::Array(control).try_into()?;
+        let drafts = Map::PerCpuArray(open(&path.join("CAPTURE_DRAFT"))?).try_into()?;
+        let ring = RingBuf::try_from(Map::RingBuf(open(&path.join("CAPTURED"))?))?;
+
         let mut capture = Self {
-            pin: (path.join(PIN), control.info()?.id()),
-            control: Map::Array(control).try_into()?,
-            drafts: Map::PerCpuArray(open(&path.join("CAPTURE_DRAFT"))?).try_into()?,
-            ring: sys::poll(RingBuf::try_from(Map::RingBuf(open(&path.join("CAPTURED"))?))?)?,
-            pattern: match address {
-                None => 0,
-                Some(IpAddr::V4(address)) => address.to_bits().to_be(),
-                Some(IpAddr::V6(address)) => (address.to_bits() as u32).to_be(),
-            },
+            control,
+            drafts,
+            ring: sys::poll(ring)?,
+            pattern: pattern(address),
             started: boot_time(),
             lost_earlier: 0,
+            control_pin,
+            control_id,
             _lock: lock,
         };
+
+        // Discard what an earlier capture has left.
         while capture.ring.get_mut().next().is_some() {}
         capture.lost_earlier = capture.lost()?;
+
         capture.renew()?;
         Ok(capture)
     }
 
     /// Must be called at least once a second.
     pub(crate) fn renew(&mut self) -> Result<()> {
-        let id = open(&self.pin.0).ok().and_then(|map| map.info().ok()).map(|info| info.id());
+        let pinned = open(&self.control_pin).ok().and_then(|map| map.info().ok());
         ensure!(
-            id == Some(self.pin.1),
+            pinned.is_some_and(|info| info.id() == self.control_id),
             "the data plane was removed or replaced; start the capture again"
         );
+
         let control =
             CaptureControl { until: boot_time() + LIFETIME_NS, pattern: self.pattern, pad: 0 };
         self.control.set(0, control, 0).context("failed to switch capturing on")
@@ -101,7 +120,9 @@ impl Capture {
 
     /// The number of records that did not fit into the ring buffer.
     pub(crate) fn lost(&self) -> Result<u64> {
-        Ok(self.drafts.get(&0, 0)?.iter().map(|it| it.lost).sum::<u64>() - self.lost_earlier)
+        let per_cpu = self.drafts.get(&0, 0)?;
+        let total: u64 = per_cpu.iter().map(|draft| draft.lost).sum();
+        Ok(total - self.lost_earlier)
     }
 }
 

@@ -35,8 +35,8 @@ pub fn remove_left<'a>(
     interfaces: impl Iterator<Item = &'a String>,
 ) -> CleanupReport {
     let mut left = CleanupReport::default();
-    let pins = Pins::of(instance);
-    if let Some(pins) = pins.filter(Pins::exists) {
+
+    if let Some(pins) = Pins::of(instance).filter(Pins::exists) {
         // The kernel detaches an unpinned link from a work queue, which can take long on a busy host.
         for version in entries(&Pins::all().join(instance)) {
             let pin = version.join("LEASES");
@@ -53,6 +53,7 @@ pub fn remove_left<'a>(
             Err(error) => left.failed.push(format!("{pins}: {error}")),
         }
     }
+
     for name in interfaces {
         match detach_clsact(name, tag(instance)) {
             Ok(false) => {}
@@ -83,8 +84,8 @@ pub(crate) fn remove_filters(
 ) {
     for (direction, kept) in [(Direction::Ingress, ingress), (Direction::Egress, egress)] {
         for interface in pins.filters().difference(kept).copied().filter_map(interface_name) {
-            if let Err(error) = Filters::read(&interface, direction, tag).and_then(|it| it.remove())
-            {
+            let filters = Filters::read(&interface, direction, tag);
+            if let Err(error) = filters.and_then(|filters| filters.remove()) {
                 warn!(interface, error = %chain(&error), "failed to remove a clsact filter");
             }
         }

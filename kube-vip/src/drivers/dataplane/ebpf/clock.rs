@@ -23,9 +23,10 @@ impl ClockWriter {
 
     /// Updates the clock. Returns whether it had stalled long enough for the programs to consider the agent dead.
     pub fn set(&mut self) -> Result<bool, MapError> {
-        let Some(clock_writer) = &mut self.clock else { return Ok(false) };
+        let Some(clock) = &mut self.clock else { return Ok(false) };
         let seconds = seconds();
-        clock_writer.set(0, Clock { seconds }, 0)?;
+        clock.set(0, Clock { seconds }, 0)?;
+
         let last = self.last.replace(seconds);
         Ok(last.is_some_and(|last| seconds.saturating_sub(last) >= AGENT_TIMEOUT_SECONDS))
     }

@@ -21,6 +21,7 @@ impl ClosedPort {
         for _ in 0..MAX_ATTEMPTS {
             let v4 = bound((Ipv4Addr::UNSPECIFIED, 0).into())?;
             let number = v4.local_addr()?.as_socket().map_or(0, |address| address.port());
+
             match bound((Ipv6Addr::UNSPECIFIED, number).into()) {
                 Ok(v6) => return Ok(Self { number, _sockets: vec![v4, v6] }),
                 // IPv6 is disabled on this host.

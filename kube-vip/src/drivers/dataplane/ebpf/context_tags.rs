@@ -27,32 +27,50 @@ pub(crate) fn are_needed() -> bool {
 /// The object with its context parameters tagged; `None` if it has no BTF.
 pub(crate) fn add(object: &[u8]) -> Option<Vec<u8>> {
     let btf = Btf::of(object)?;
-    let (void_pointer, tag) = (btf.records.len() as u32 + 1, btf.names.len() as u32);
-    let mut types = btf.types.to_vec();
+
+    // The `void *` becomes the first added type, and the tag the first added name.
+    let void_pointer = btf.records.len() as u32 + 1;
+    let tag = btf.names.len() as u32;
     let mut added = vec![0, kind::PTR << 24, 0];
+
+    let mut types = btf.types.to_vec();
     for (function, record) in (1..).zip(&btf.records) {
-        for (position, at) in contexts(&btf, record) {
-            *types.get_mut(at..)?.first_chunk_mut()? = void_pointer.to_ne_bytes();
+        for (position, offset) in contexts(&btf, record) {
+            let type_id = types.get_mut(offset..)?.first_chunk_mut()?;
+            *type_id = void_pointer.to_ne_bytes();
             added.extend([tag, kind::DECL_TAG << 24, function, position]);
         }
     }
+
     types.extend(added.into_iter().flat_map(u32::to_ne_bytes));
     btf::replace(object, &types, &[btf.names, TAG].concat())
 }
 
 /// The context parameters of a global function: each one's position, and the offset of its type id.
 fn contexts(btf: &Btf<'_>, function: &Record) -> Vec<(u32, usize)> {
-    let is_global = function.kind == kind::FUNC && function.count == GLOBAL;
-    let Some(prototype) = btf.get(function.size_or_type).filter(|_| is_global) else {
+    if function.kind != kind::FUNC || function.count != GLOBAL {
         return Vec::new();
-    };
-    let target = |at: usize| {
-        let pointer = btf.get(btf.word(at)?).filter(|it| it.kind == kind::PTR)?;
-        btf.name(btf.get(pointer.size_or_type)?.name)
-    };
-    // `struct btf_param`: a name, then a type.
-    let parameters = (0..).zip((0..prototype.count).map(|n| prototype.data + 8 * n + 4));
-    parameters.filter(|(_, at)| target(*at).is_some_and(|name| CONTEXTS.contains(&name))).collect()
+    }
+    let Some(prototype) = btf.get(function.size_or_type) else { return Vec::new() };
+
+    let mut contexts = Vec::new();
+    for position in 0..prototype.count {
+        // `struct btf_param`: a name, then a type.
+        let offset = prototype.data + 8 * position + 4;
+        if pointee_name(btf, offset).is_some_and(|name| CONTEXTS.contains(&name)) {
+            contexts.push((position as u32, offset));
+        }
+    }
+    contexts
+}
+
+/// The name of the type that a pointer refers to. `offset` locates the pointer's type id.
+fn pointee_name<'a>(btf: &'a Btf<'_>, offset: usize) -> Option<&'a str> {
+    let pointer = btf.get(btf.word(offset)?)?;
+    if pointer.kind != kind::PTR {
+        return None;
+    }
+    btf.name(btf.get(pointer.size_or_type)?.name)
 }
 
 #[cfg(test)]

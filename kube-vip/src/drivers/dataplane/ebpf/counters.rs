@@ -27,18 +27,23 @@ pub(crate) struct TrafficReader {
 
 impl TrafficReader {
     pub(crate) fn frontend(&self, port: TransportAddr, size: TableSize) -> Traffic {
-        let id = self.frontends.get(&(port, size));
-        self.maps.as_ref().zip(id).map(|(maps, id)| maps.frontend(*id)).unwrap_or_default()
+        match (&self.maps, self.frontends.get(&(port, size))) {
+            (Some(maps), Some(id)) => maps.frontend(*id),
+            _ => Traffic::default(),
+        }
     }
 
     pub(crate) fn backend(&self, backend: &TransportAddr) -> BackendTraffic {
-        let id = self.backends.get(backend);
-        self.maps.as_ref().zip(id).map(|(maps, id)| maps.backend(*id)).unwrap_or_default()
+        match (&self.maps, self.backends.get(backend)) {
+            (Some(maps), Some(id)) => maps.backend(*id),
+            _ => BackendTraffic::default(),
+        }
     }
 
     /// Whether several frontends add to a backend's counters.
     pub(crate) fn is_shared(&self, backend: &TransportAddr) -> bool {
-        self.backends.get(backend).and_then(|id| self.shared.get(*id as usize)) == Some(&true)
+        let Some(id) = self.backends.get(backend) else { return false };
+        self.shared.get(*id as usize) == Some(&true)
     }
 }
 
@@ -64,12 +69,15 @@ pub fn reasons(maps: &Maps) -> Vec<(Reason, u64)> {
 
 /// Sums the counters in `STATS` over all CPUs, omitting zeros.
 pub(crate) fn read(stats: &PerCpuArray<MapData, Count>) -> Vec<(Reason, u64)> {
-    let read = |reason: &Reason| {
-        let values = stats.get(&(*reason as u32), 0).ok()?;
-        let sum = values.iter().map(|count| count.packets).sum();
-        (sum > 0).then_some((*reason, sum))
-    };
-    Reason::ALL.iter().filter_map(read).collect()
+    let mut counters = Vec::new();
+    for &reason in Reason::ALL {
+        let Ok(per_cpu) = stats.get(&(reason as u32), 0) else { continue };
+        let packets = per_cpu.iter().map(|count| count.packets).sum();
+        if packets > 0 {
+            counters.push((reason, packets));
+        }
+    }
+    counters
 }
 
 /// The packets and bytes received for a frontend.

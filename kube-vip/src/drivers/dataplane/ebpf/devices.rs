@@ -12,7 +12,7 @@ use kube_vip_common::node::Uplink;
 use super::maps::Maps;
 use super::sync::SyncError;
 use crate::config::XdpMode;
-use crate::plan::{DataPlane, is_side_device};
+use crate::plan::{self, DataPlane, is_side_device};
 
 /// The size of `UPLINKS`.
 const MAX_UPLINKS: usize = 64;
@@ -29,39 +29,56 @@ pub(crate) struct Devices {
 impl Devices {
     pub(crate) fn of(desired: &DataPlane) -> Self {
         let mut all = Self { mirror: desired.mirror.unwrap_or_default(), ..Self::default() };
+
         // There may be hundreds of tunnels. The programs need no entry for them, only `kube-vip explain` does.
         let (tunnels, ethernet): (Vec<_>, Vec<_>) =
-            desired.uplinks.values().partition(|it| it.lacks_ethernet);
+            desired.uplinks.values().partition(|uplink| uplink.lacks_ethernet);
         for uplink in ethernet.into_iter().chain(tunnels) {
             if uplink.lacks_ethernet && all.uplinks.len() >= MAX_UPLINKS {
                 break;
             }
-            let own = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
-            all.uplinks.insert(uplink.index, own);
-            all.vip_macs.extend(uplink.macvlan_vips.iter().map(|vip| (Address::from(*vip), own)));
-            for (vip, mac) in &uplink.virtual_macs {
-                all.vip_macs
-                    .insert(Address::from(*vip), Uplink { mac: MacAddress::new(mac.0), ..own });
-            }
-            for port in &uplink.ports {
-                // At TC the balancer never runs on a port.
-                if uplink.xdp != XdpMode::Tc || uplink.keeps_native {
-                    all.uplinks.insert(*port, own);
-                }
-                all.devices.insert(*port, Device { bond: uplink.index, flags: 0 });
-            }
+            all.add_uplink(uplink);
         }
+
         for link in desired.uplinks.values().chain(desired.reply_devices.values()) {
-            let flags =
-                [(link.lacks_ethernet, NO_ETHERNET), (link.has_upper_uplink, HAS_UPPER_UPLINK)];
-            for (_, flag) in flags.into_iter().filter(|(is_set, _)| *is_set) {
-                all.devices.entry(link.index).or_default().flags |= flag;
+            if link.lacks_ethernet {
+                all.device(link.index).flags |= NO_ETHERNET;
+            }
+            if link.has_upper_uplink {
+                all.device(link.index).flags |= HAS_UPPER_UPLINK;
             }
         }
-        for device in desired.reply_devices.values().filter(|device| is_side_device(device)) {
-            all.devices.entry(device.index).or_default().flags |= SIDE_DEVICE;
+        for link in desired.reply_devices.values() {
+            if is_side_device(link) {
+                all.device(link.index).flags |= SIDE_DEVICE;
+            }
         }
         all
+    }
+
+    fn add_uplink(&mut self, uplink: &plan::Uplink) {
+        let own = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
+        self.uplinks.insert(uplink.index, own);
+
+        for vip in &uplink.macvlan_vips {
+            self.vip_macs.insert(Address::from(*vip), own);
+        }
+        for (vip, mac) in &uplink.virtual_macs {
+            let entry = Uplink { mac: MacAddress::new(mac.0), ..own };
+            self.vip_macs.insert(Address::from(*vip), entry);
+        }
+
+        for port in &uplink.ports {
+            // At TC the balancer never runs on a port.
+            if uplink.xdp != XdpMode::Tc || uplink.keeps_native {
+                self.uplinks.insert(*port, own);
+            }
+            self.devices.insert(*port, Device { bond: uplink.index, flags: 0 });
+        }
+    }
+
+    fn device(&mut self, ifindex: u32) -> &mut Device {
+        self.devices.entry(ifindex).or_default()
     }
 
     pub(crate) fn write(&self, maps: &mut Maps) -> Result<(), SyncError> {
@@ -80,7 +97,14 @@ pub(crate) fn replace<K: Pod + Eq + Hash, V: Pod>(
     entries: &HashMap<K, V>,
 ) -> Result<(), SyncError> {
     let error = |source| SyncError::Map { map: name, source };
+
     let stale: Vec<K> = map.keys().flatten().filter(|key| !entries.contains_key(key)).collect();
-    stale.iter().try_for_each(|key| map.remove(key)).map_err(error)?;
-    entries.iter().try_for_each(|(key, value)| map.insert(key, value, 0)).map_err(error)
+    for key in &stale {
+        map.remove(key).map_err(error)?;
+    }
+
+    for (key, value) in entries {
+        map.insert(key, value, 0).map_err(error)?;
+    }
+    Ok(())
 }

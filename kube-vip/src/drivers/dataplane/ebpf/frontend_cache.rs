@@ -45,38 +45,61 @@ impl FrontendCache {
         changed: &[(FrontendKey, Frontend)],
         gone: &[FrontendKey],
     ) -> Result<(), SysError> {
-        let ids = |places: &[u32], ids: &[u32]| {
-            update_batch(maps.frontend_ids_fd.as_fd(), "FRONTEND_IDS", places, ids)
-        };
-        if std::mem::replace(&mut self.unknown, true) {
+        // The flag stays set if a write fails.
+        let was_unknown = std::mem::replace(&mut self.unknown, true);
+        if was_unknown {
             self.taken.clear();
             let all: Vec<u32> = (0..CACHE_BUCKETS as u32).collect();
-            ids(&all, &vec![0; CACHE_BUCKETS])?;
-        }
-        let of = |key: &FrontendKey| place(key.words());
-        let moving = gone.iter().chain(changed.iter().map(|(key, _)| key));
-        let vacated: Vec<u32> =
-            moving.filter(|key| self.taken.get(&of(key)) == Some(key)).map(of).collect();
-        ids(&vacated, &vec![0; vacated.len()])?;
-        for place in vacated {
-            self.taken.remove(&place);
+            clear_buckets(maps, &all)?;
         }
 
-        let (mut numbers, mut listed) = (Vec::new(), Vec::new());
-        let (mut places, mut leads_to) = (Vec::new(), Vec::new());
-        for (key, frontend) in changed {
-            // On a collision, the later frontend stays uncached.
-            if let Entry::Vacant(place) = self.taken.entry(of(key)) {
-                numbers.push(frontend.id);
-                listed.push(Listed { key: *key, frontend: *frontend });
-                places.push(*place.key());
-                leads_to.push(frontend.id + 1);
-                place.insert(*key);
-            }
+        let moving = gone.iter().chain(changed.iter().map(|(key, _)| key));
+        let cached = moving.filter(|key| self.taken.get(&bucket_of(key)) == Some(key));
+        let vacated: Vec<u32> = cached.map(bucket_of).collect();
+        clear_buckets(maps, &vacated)?;
+        for bucket in vacated {
+            self.taken.remove(&bucket);
         }
-        update_batch(maps.frontend_list_fd.as_fd(), "FRONTEND_LIST", &numbers, &listed)?;
-        ids(&places, &leads_to)?;
+
+        self.insert(maps, changed)?;
         self.unknown = false;
         Ok(())
     }
+
+    fn insert(
+        &mut self,
+        maps: &Maps,
+        frontends: &[(FrontendKey, Frontend)],
+    ) -> Result<(), SysError> {
+        let mut ids = Vec::new();
+        let mut listed = Vec::new();
+        let mut buckets = Vec::new();
+        let mut bucket_values = Vec::new();
+
+        for (key, frontend) in frontends {
+            // On a collision, the later frontend stays uncached.
+            if let Entry::Vacant(bucket) = self.taken.entry(bucket_of(key)) {
+                ids.push(frontend.id);
+                listed.push(Listed { key: *key, frontend: *frontend });
+                buckets.push(*bucket.key());
+                bucket_values.push(frontend.id + 1);
+                bucket.insert(*key);
+            }
+        }
+
+        update_batch(maps.frontend_list_fd.as_fd(), "FRONTEND_LIST", &ids, &listed)?;
+        write_buckets(maps, &buckets, &bucket_values)
+    }
+}
+
+fn bucket_of(key: &FrontendKey) -> u32 {
+    place(key.words())
+}
+
+fn clear_buckets(maps: &Maps, buckets: &[u32]) -> Result<(), SysError> {
+    write_buckets(maps, buckets, &vec![0; buckets.len()])
+}
+
+fn write_buckets(maps: &Maps, buckets: &[u32], values: &[u32]) -> Result<(), SysError> {
+    update_batch(maps.frontend_ids_fd.as_fd(), "FRONTEND_IDS", buckets, values)
 }

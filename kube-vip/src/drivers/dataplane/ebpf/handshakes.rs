@@ -46,8 +46,8 @@ impl HandshakeCounters {
         let wanted: BTreeSet<FrontendKey> = ports.iter().map(frontend_key).collect();
         let mut present = BTreeSet::new();
         self.no_retry.read(|keys, _| {
-            present
-                .extend(keys.chunks(size_of::<FrontendKey>()).filter_map(sys::read::<FrontendKey>));
+            let keys = keys.chunks(size_of::<FrontendKey>()).filter_map(sys::read::<FrontendKey>);
+            present.extend(keys);
             Ok(())
         })?;
 
@@ -63,10 +63,12 @@ impl HandshakeCounters {
 
     /// The counts by backend id, summed over all CPUs.
     pub(crate) fn read(&self) -> Result<Vec<(u32, Handshakes)>, SysError> {
+        let (key_size, value_size) = self.counters.sizes();
         let mut all = Vec::new();
         self.counters.read(|keys, values| {
-            let ids = keys.as_chunks().0.iter().copied().map(u32::from_ne_bytes);
-            all.extend(ids.zip(values.chunks(self.counters.sizes().1).map(sum)));
+            let ids = keys.chunks(key_size).filter_map(sys::read::<u32>);
+            let counts = values.chunks(value_size).map(sum);
+            all.extend(ids.zip(counts));
             Ok(())
         })?;
         Ok(all)
@@ -75,9 +77,13 @@ impl HandshakeCounters {
     /// The backend that has this id now.
     pub(crate) fn backend(&self, id: u32) -> Option<TransportAddr> {
         let backend: Backend = sys::lookup(self.backends.as_fd(), "BACKENDS", &id).ok()??;
+        if backend.flags & IN_USE == 0 {
+            return None;
+        }
+
         let mut protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter();
         let protocol = protocols.find(|protocol| *protocol as u8 == backend.protocol)?;
-        (backend.flags & IN_USE != 0).then(|| (backend.address.to_ip(), backend.port, protocol))
+        Some((backend.address.to_ip(), backend.port, protocol))
     }
 
     /// Removes the counts of an id whose backend is gone, if it has any.
@@ -104,7 +110,8 @@ impl HandshakeCounters {
                 if let Some((server, time)) = servers.of::<V>(endpoint)
                     && server == backend
                 {
-                    newest = newest.max(Some((time, V::parts(flow).0.ip())));
+                    let (client, ..) = V::parts(flow);
+                    newest = newest.max(Some((time, client.ip())));
                 }
             }
         });

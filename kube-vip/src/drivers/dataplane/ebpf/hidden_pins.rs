@@ -3,9 +3,9 @@
 //! They stay attached, and opening or identifying them needs `CAP_SYS_ADMIN`. So the run directory records the file
 //! system in which each instance has pins.
 
-use std::fs::{self, File};
-use std::io::Write as _;
-use std::path::PathBuf;
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
 
 use tracing::debug;
 
@@ -27,13 +27,16 @@ fn recorded(instance: &str) -> Option<u64> {
 /// Records that the instance has pins in the file system that is visible now.
 pub(crate) fn write_record(instance: &str) {
     let Some(device) = Pins::device() else { return };
-    let text = format!("{device}\n");
-    let write = |mut file: File| {
-        file.write_all(text.as_bytes()).and_then(|()| file.set_len(text.len() as u64))
-    };
-    if let Err(error) = run_dir::open(&record(instance)).and_then(write) {
-        debug!(path = %record(instance).display(), %error, "failed to record the bpffs device");
+    let path = record(instance);
+    if let Err(error) = overwrite(&path, &format!("{device}\n")) {
+        debug!(path = %path.display(), %error, "failed to record the bpffs device");
     }
+}
+
+fn overwrite(path: &Path, text: &str) -> io::Result<()> {
+    let mut file = run_dir::open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.set_len(text.len() as u64)
 }
 
 /// Removes the record after unpinning, unless it refers to a hidden mount.
@@ -45,15 +48,21 @@ pub(crate) fn remove_record(instance: &str) {
 
 /// Why the instance cannot attach programs, if hidden ones hold one of these interfaces.
 pub(crate) async fn find(instance: &str, mut ifindexes: impl Iterator<Item = u32>) -> Option<&str> {
-    if recorded(instance).is_none_or(|device| Some(device) == Pins::device()) {
+    let device = recorded(instance)?;
+    if Pins::device() == Some(device) {
         return None;
     }
+
     let with_xdp = netlink::links_with_xdp().await.ok()?;
-    let is_unexplained = |ifindex| {
-        let visible = Pins::attached_programs(TCX_EGRESS, ifindex);
-        let at_tcx = sys::tcx_programs(ifindex, false).unwrap_or_default();
-        with_xdp.contains(&ifindex) && !Pins::has_xdp_link(ifindex)
-            || at_tcx.iter().any(|it| !visible.contains(it))
-    };
-    ifindexes.any(is_unexplained).then_some(REASON)
+    let is_held = ifindexes.any(|ifindex| has_hidden_program(ifindex, with_xdp.contains(&ifindex)));
+    is_held.then_some(REASON)
+}
+
+/// Whether an interface has a program that no visible pin explains.
+fn has_hidden_program(ifindex: u32, has_xdp: bool) -> bool {
+    let visible = Pins::attached_programs(TCX_EGRESS, ifindex);
+    let at_tcx = sys::tcx_programs(ifindex, false).unwrap_or_default();
+
+    let has_hidden_xdp = has_xdp && !Pins::has_xdp_link(ifindex);
+    has_hidden_xdp || at_tcx.iter().any(|id| !visible.contains(id))
 }

@@ -25,23 +25,24 @@ impl PreviousTable {
     /// Parses a table read from the kernel; `None` if its size is not `slots`. See [`kube_vip_common::table`] for the
     /// layout.
     pub(crate) fn read(lines: &[Words], slots: u32, node_of: impl Fn(Slot) -> u16) -> Option<Self> {
-        let [found, _, histories, ..] = *lines.first()?;
-        let length = slots as usize;
-        let words = |start: usize| {
-            let words = lines.get(start..)?.as_flattened();
-            words.get(..length)
-        };
-        if found != slots {
+        let [slot_count, _, first_history_line, ..] = *lines.first()?;
+        if slot_count != slots {
             return None;
         }
-        let slots = words(1)?.iter().map(|word| Slot::from_bits(*word));
-        let mut before: Vec<_> = slots.map(|slot| previous(slot, Past::NONE, &node_of)).collect();
-        if histories != 0 {
-            for (slot, past) in before.iter_mut().zip(words(histories as usize)?) {
+
+        let words = words_from(lines, 1, slots)?;
+        let mut table: Vec<_> = words
+            .iter()
+            .map(|word| previous(Slot::from_bits(*word), Past::NONE, &node_of))
+            .collect();
+
+        if first_history_line != 0 {
+            let pasts = words_from(lines, first_history_line, slots)?;
+            for (slot, past) in table.iter_mut().zip(pasts) {
                 slot.history = Past { nodes: past.to_ne_bytes() }.into();
             }
         }
-        Some(Self(before))
+        Some(Self(table))
     }
 
     pub(crate) fn pooled(table: &PooledTable, slots: u32, node_of: impl Fn(Slot) -> u16) -> Self {
@@ -127,23 +128,33 @@ impl PreviousTable {
     ) -> Vec<Past> {
         // A table has few distinct pairs of an old and a new slot, so their results are cached.
         let mut cache = [None; 256];
-        let follow = |((old, slot), node): ((&PreviousSlot, &mut Slot), &mut u16)| {
+        let mut pasts = Vec::with_capacity(slots.len());
+
+        for ((old, slot), node) in self.0.iter().zip(slots).zip(nodes) {
             let key = (*old, *slot, *node);
             let hosts = u32::from(old.node) * 37 + u32::from(old.history.0[0]) * 101;
             let entry = &mut cache[(slot.backend() + hosts) as usize % 256];
-            if let Some((known, new, past)) = entry
-                && *known == key
+
+            if let Some((cached_key, cached_slot, past)) = entry
+                && *cached_key == key
             {
-                *slot = *new;
-                return *past;
+                *slot = *cached_slot;
+                pasts.push(*past);
+            } else {
+                let past = old.follow(slot, *node, &kept, &is_hop);
+                *entry = Some((key, *slot, past));
+                pasts.push(past);
             }
-            let past = old.follow(slot, *node, &kept, &is_hop);
-            *entry = Some((key, *slot, past));
-            past
-        };
-        let pasts: Vec<_> = self.0.iter().zip(slots).zip(nodes).map(follow).collect();
+        }
+
         if pasts.iter().any(|past| past.is_some()) { pasts } else { Vec::new() }
     }
+}
+
+/// The first `count` words from the start of a line.
+fn words_from(lines: &[Words], first_line: u32, count: u32) -> Option<&[u32]> {
+    let words = lines.get(first_line as usize..)?.as_flattened();
+    words.get(..count as usize)
 }
 
 fn previous(slot: Slot, past: Past, node_of: impl Fn(Slot) -> u16) -> PreviousSlot {

@@ -60,7 +60,10 @@ impl<K: Ord + Clone> Ids<K> {
         key: &K,
         what: &'static str,
     ) -> Result<u32, CapacityError> {
-        self.get(key).map_or_else(|| self.take(key.clone(), what), Ok)
+        match self.get(key) {
+            Some(id) => Ok(id),
+            None => self.take(key.clone(), what),
+        }
     }
 
     /// Allocates an id for a key that has none.
@@ -97,6 +100,7 @@ impl<K: Ord + Clone> Ids<K> {
         if id < self.first || id >= self.limit || is_taken || self.taken.contains_key(&key) {
             return;
         }
+
         self.free.extend(self.next..id);
         self.free.remove(&id);
         self.next = self.next.max(id + 1);

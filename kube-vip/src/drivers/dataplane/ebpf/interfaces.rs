@@ -73,46 +73,72 @@ impl Interfaces {
         let wanted = wanted(desired);
         let ports = BridgePorts::wanted(desired);
         self.release(&context, &wanted, &ports);
+
         let devices = Devices::of(desired);
         if self.devices.as_ref() != Some(&devices) {
             devices.write(&mut context.object.maps)?;
             self.devices = Some(devices);
         }
+
         self.update_fallback(desired);
         self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
         self.bridge_ports.attach(&mut context, &ports, !self.is_trusted);
+
         // Attach the primary uplink last: once it answers probes, peers forward packets on all links.
         let local = desired.nodes.values().find(|node| node.local);
-        let first = local.and_then(|node| node.hop(true)).map(|hop| hop.interface);
-        let (last, others): (Vec<_>, Vec<_>) =
-            wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == first);
-        for (name, (uplink, role)) in others.into_iter().chain(last) {
+        let primary_index = local.and_then(|node| node.hop(true)).map(|hop| hop.interface);
+        let (primary, others): (Vec<_>, Vec<_>) =
+            wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == primary_index);
+        for (name, (uplink, role)) in others.into_iter().chain(primary) {
             self.attach(&mut context, name, uplink, *role);
         }
-        if self.fallback.is_none() {
-            let mut at_tc = self.attachments.iter().filter(|(_, at)| at.ingress == Ingress::Tc);
-            self.fallback =
-                at_tc.find_map(|(name, at)| Some((name.clone(), at.hook_reason.clone()?)));
-            if self.fallback.is_some() {
-                self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
-                for (name, (uplink, role)) in &wanted {
-                    self.attach(&mut context, name, uplink, *role);
-                }
+
+        // If an interface has just fallen back to TC, the others follow.
+        if self.fallback.is_none()
+            && let Some(fallback) = self.find_fallback()
+        {
+            self.fallback = Some(fallback);
+            self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
+            for (name, (uplink, role)) in &wanted {
+                self.attach(&mut context, name, uplink, *role);
             }
         }
-        if let Some(pins) = context.pins.filter(|_| !self.is_trusted && !self.uses_xdp()) {
+
+        if !self.is_trusted
+            && !self.uses_xdp()
+            && let Some(pins) = context.pins
+        {
             xdp_chain::unpin_program(pins.maps());
         }
+        if !desired.frontends.is_empty() {
+            self.disable_lro();
+        }
+
+        self.is_trusted = true;
+        Ok(())
+    }
+
+    /// The first interface that uses TC instead of XDP, and why.
+    fn find_fallback(&self) -> Option<(String, String)> {
+        for (name, attachment) in &self.attachments {
+            if attachment.ingress == Ingress::Tc
+                && let Some(reason) = &attachment.hook_reason
+            {
+                return Some((name.clone(), reason.clone()));
+            }
+        }
+        None
+    }
+
+    /// Switches LRO off once for each uplink that has the balancer.
+    fn disable_lro(&mut self) {
         for (name, attachment) in &mut self.attachments {
             let is_balancing =
                 attachment.role == Role::Uplink && attachment.ingress != Ingress::None;
-            let forwards = is_balancing && !desired.frontends.is_empty();
-            if forwards && self.without_lro.insert(attachment.uplink.index) {
+            if is_balancing && self.without_lro.insert(attachment.uplink.index) {
                 attachment.disable_lro(name);
             }
         }
-        self.is_trusted = true;
-        Ok(())
     }
 
     /// XDP could not send a NAT reply to a side device: bridges and most drivers drop such frames.
@@ -132,15 +158,20 @@ impl Interfaces {
 
     /// Makes the next [`apply`](Self::apply) switch to reloaded programs. The old ones stay attached until then.
     pub(crate) fn renew(&mut self) {
-        std::mem::take(&mut self.attachments).into_values().for_each(Attachment::keep_attached);
+        for attachment in std::mem::take(&mut self.attachments).into_values() {
+            attachment.keep_attached();
+        }
     }
 
     /// Detaches from all interfaces. Returns those to which this instance added a clsact qdisc.
     pub(crate) fn clear(&mut self) -> BTreeSet<u32> {
         let mut qdiscs = self.bridge_ports.qdiscs();
         self.bridge_ports.retain(&BTreeSet::new());
+
         for (name, attachment) in std::mem::take(&mut self.attachments) {
-            qdiscs.extend(attachment.added_clsact.then_some(attachment.uplink.index));
+            if attachment.added_clsact {
+                qdiscs.insert(attachment.uplink.index);
+            }
             detach(&name, attachment);
         }
         qdiscs
@@ -154,32 +185,25 @@ impl Interfaces {
         ports: &BTreeSet<u32>,
     ) {
         self.bridge_ports.retain(ports);
-        let stays = |name: &String, at: &Attachment| {
-            wanted
-                .get(name)
-                .is_some_and(|(uplink, role)| uplink.index == at.uplink.index && *role == at.role)
-        };
-        let gone: Vec<_> = self.attachments.extract_if(.., |name, at| !stays(name, at)).collect();
-        if gone.iter().any(|(_, at)| at.role == Role::Uplink) {
-            self.fallback = None;
-        }
+
+        let gone: Vec<_> = self
+            .attachments
+            .extract_if(.., |name, attachment| {
+                let Some((uplink, role)) = wanted.get(name) else { return true };
+                uplink.index != attachment.uplink.index || *role != attachment.role
+            })
+            .collect();
         for (name, attachment) in gone {
+            if attachment.role == Role::Uplink {
+                self.fallback = None;
+            }
             detach(&name, attachment);
         }
-        if let Some(pins) = context.pins.filter(|_| !self.swept) {
-            let of = |only: Option<Role>| -> BTreeSet<u32> {
-                let some =
-                    wanted.values().filter(|(_, role)| only.is_none_or(|only| only == *role));
-                some.map(|(uplink, _)| uplink.index).collect()
-            };
-            let mut arriving = &of(Some(Role::Uplink)) | ports;
-            for (device, role) in wanted.values() {
-                if *role == Role::Replies && is_side_device(device) {
-                    arriving.insert(device.index);
-                }
-            }
-            pins.keep_links(&arriving, &of(None));
-            remove_filters(pins, context.tag, &arriving, &of(None));
+
+        if !self.swept
+            && let Some(pins) = context.pins
+        {
+            detach_inherited(pins, context.tag, wanted, ports);
             self.swept = true;
         }
     }
@@ -198,56 +222,45 @@ impl Interfaces {
         }
 
         let old = self.attachments.remove(name);
-        let state = |at: &Attachment| (at.ingress, at.egress, at.reason.clone());
         let before = old.as_ref().map(state);
         let target = Target { pins: context.pins, tag: context.tag, name, ifindex: uplink.index };
         let attachment = match old {
-            Some(mut old) => {
-                let lost = !self.is_trusted && old.drop_detached_links(&target);
-                if lost {
-                    warn!(
-                        interface = name,
-                        "another process has detached our programs; reattaching them"
-                    );
-                }
-                if lost
-                    || old.uplink != uplink
-                    || !old.is_whole() && old.tried.elapsed() >= RETRY_INTERVAL
-                {
-                    old.uplink = uplink;
-                    old.attach(context.object, &target);
-                } else if !self.is_trusted {
-                    old.restore_order(context.object, &target);
-                }
-                old
+            Some(mut attachment) => {
+                self.refresh(&mut attachment, context.object, &target, uplink);
+                attachment
             }
             None => Attachment::new(context.object, &target, uplink, role),
         };
-        let hooks = match attachment.ingress {
-            Ingress::None if role == Role::Replies => "replies only",
-            Ingress::Native => "native XDP",
-            Ingress::Generic => "generic XDP",
-            Ingress::Tc => "TC ingress",
-            Ingress::None => "no balancer",
-        };
-        let egress = match attachment.egress {
-            Egress::Tcx => "tcx",
-            Egress::Clsact => "clsact",
-            Egress::None => "none",
-        };
-        let is_healthy =
-            attachment.ingress == Ingress::Tc && attachment.reason == attachment.hook_reason;
-        match &attachment.reason {
-            _ if before == Some(state(&attachment)) => {}
-            None => info!(interface = name, ingress = hooks, egress, "attached eBPF programs"),
-            Some(reason) if is_healthy => {
-                info!(interface = name, ingress = hooks, egress, %reason, "attached eBPF programs");
-            }
-            Some(reason) => {
-                warn!(interface = name, ingress = hooks, egress, %reason, "eBPF attachment is degraded");
-            }
+
+        if before != Some(state(&attachment)) {
+            log_attachment(name, &attachment, role);
         }
         self.attachments.insert(name.to_owned(), attachment);
+    }
+
+    /// Attaches again if the plan has changed or a program is missing.
+    fn refresh(
+        &self,
+        attachment: &mut Attachment,
+        object: &mut Object,
+        target: &Target<'_>,
+        uplink: Uplink,
+    ) {
+        let was_detached = !self.is_trusted && attachment.drop_detached_links(target);
+        if was_detached {
+            warn!(
+                interface = target.name,
+                "another process has detached our programs; reattaching them"
+            );
+        }
+
+        let must_retry = !attachment.is_whole() && attachment.tried.elapsed() >= RETRY_INTERVAL;
+        if was_detached || must_retry || attachment.uplink != uplink {
+            attachment.uplink = uplink;
+            attachment.attach(object, target);
+        } else if !self.is_trusted {
+            attachment.restore_order(object, target);
+        }
     }
 
     /// Looks for the obstacles to native XDP that only files show.
@@ -288,9 +301,66 @@ impl Interfaces {
 }
 
 fn wanted(desired: &DataPlane) -> BTreeMap<&String, (&Uplink, Role)> {
-    let replies = desired.reply_devices.iter().map(|(name, one)| (name, (one, Role::Replies)));
-    let uplinks = desired.uplinks.iter().map(|(name, one)| (name, (one, Role::Uplink)));
-    replies.chain(uplinks).collect()
+    let mut wanted = BTreeMap::new();
+    for (name, device) in &desired.reply_devices {
+        wanted.insert(name, (device, Role::Replies));
+    }
+    for (name, uplink) in &desired.uplinks {
+        wanted.insert(name, (uplink, Role::Uplink));
+    }
+    wanted
+}
+
+/// Detaches a previous agent's programs from the hooks that are no longer wanted.
+fn detach_inherited(
+    pins: &Pins,
+    tag: u32,
+    wanted: &BTreeMap<&String, (&Uplink, Role)>,
+    ports: &BTreeSet<u32>,
+) {
+    let mut ingress = ports.clone();
+    let mut egress = BTreeSet::new();
+    for (device, role) in wanted.values() {
+        if *role == Role::Uplink || is_side_device(device) {
+            ingress.insert(device.index);
+        }
+        egress.insert(device.index);
+    }
+
+    pins.keep_links(&ingress, &egress);
+    remove_filters(pins, tag, &ingress, &egress);
+}
+
+/// The part of an attachment whose changes are logged.
+fn state(attachment: &Attachment) -> (Ingress, Egress, Option<String>) {
+    (attachment.ingress, attachment.egress, attachment.reason.clone())
+}
+
+fn log_attachment(name: &str, attachment: &Attachment, role: Role) {
+    let ingress = match attachment.ingress {
+        Ingress::None if role == Role::Replies => "replies only",
+        Ingress::Native => "native XDP",
+        Ingress::Generic => "generic XDP",
+        Ingress::Tc => "TC ingress",
+        Ingress::None => "no balancer",
+    };
+    let egress = match attachment.egress {
+        Egress::Tcx => "tcx",
+        Egress::Clsact => "clsact",
+        Egress::None => "none",
+    };
+
+    let is_healthy =
+        attachment.ingress == Ingress::Tc && attachment.reason == attachment.hook_reason;
+    match &attachment.reason {
+        None => info!(interface = name, ingress, egress, "attached eBPF programs"),
+        Some(reason) if is_healthy => {
+            info!(interface = name, ingress, egress, %reason, "attached eBPF programs");
+        }
+        Some(reason) => {
+            warn!(interface = name, ingress, egress, %reason, "eBPF attachment is degraded");
+        }
+    }
 }
 
 fn detach(name: &str, attachment: Attachment) {

@@ -74,8 +74,10 @@ impl Ipv6Upgrade {
     /// Waits for the programs; `None` if loading failed. Never completes if no load is running.
     pub async fn loaded(&mut self) -> Option<Loaded> {
         let Some(Loading { task, limits }) = &mut self.loading else { return pending().await };
-        let (result, limits) = (task.await, limits.clone());
+        let result = task.await;
+        let limits = limits.clone();
         self.loading = None;
+
         let refused = match result {
             Ok(Ok(object)) => {
                 self.refused = None;
@@ -107,11 +109,12 @@ pub struct Loaded {
 impl Loading {
     /// Starts loading with the pinned maps, after growing the IPv6 flow tables.
     pub(crate) fn begin(hook: Hook, limits: Limits, pins: &Pins, tables: Arc<FlowTables>) -> Self {
-        let (maps, of) = (pins.maps().clone(), limits.clone());
-        let load = move || {
-            tables.raise_limits(&of)?;
-            Object::load_for(hook, &of, Some(&maps))
-        };
-        Self { task: spawn_blocking(load), limits }
+        let maps = pins.maps().clone();
+        let task_limits = limits.clone();
+        let task = spawn_blocking(move || {
+            tables.raise_limits(&task_limits)?;
+            Object::load_for(hook, &task_limits, Some(&maps))
+        });
+        Self { task, limits }
     }
 }

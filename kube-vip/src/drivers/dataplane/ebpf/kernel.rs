@@ -46,106 +46,59 @@ impl Kernel {
         hook: Hook,
         preloaded: Option<PreloadedPrograms>,
     ) -> Result<Self, LoadError> {
-        let mut pins = Pins::of(instance);
-        match pins.as_ref().map(Pins::restrict_to_root) {
-            None => {
-                warn!(
-                    "bpffs is not mounted at /sys/fs/bpf; the data plane stops when the agent exits"
-                );
-            }
-            Some(Err(error)) => {
-                warn!(
-                    %error,
-                    "failed to restrict access to the pin directory; the data plane stops when the agent exits"
-                );
-                pins = None;
-            }
-            Some(Ok(())) => {}
-        }
-        let preloaded =
-            preloaded.zip(pins.as_ref()).and_then(|(it, pins)| it.promote(pins, limits));
+        let mut pins = secure_pins(instance);
+        let preloaded = preloaded
+            .zip(pins.as_ref())
+            .and_then(|(programs, pins)| programs.promote(pins, limits));
+
         // Without pins, programs with IPv6 could not replace these later.
         let ipv6 = limits.ipv6 || pins.is_none();
         let mut limits = Limits { ipv6, ..limits.clone() };
-        let (mut adopt, mut taken) = (false, None);
-        if let Some(found) = pins.as_ref().filter(|_| preloaded.is_none()) {
-            if let Err(error) = FlowTables::recover(found.maps()) {
-                warn!(error = %chain(&error), "failed to finish growing a flow table; recent connections may be lost");
-            }
-            match found.leftovers() {
-                Ok(left) if left.is_empty() => {}
-                Ok(left) if found.is_only_leftover(&left) && fits(found, &left[0], &limits)? => {
-                    adopt = true;
-                }
-                Ok(left) => match take_over(found, &left, &limits, hook, tag(instance)) {
-                    Ok(object) => (adopt, taken) = (true, Some(object)),
-                    Err(error) => {
-                        let error = chain(&error);
-                        warn!(
-                            %error,
-                            "failed to take over the previous data plane; replacing it and dropping its connections"
-                        );
-                        if let Err(error) = found.remove() {
-                            warn!(%error, "failed to remove the bpffs pins");
-                        }
-                    }
-                },
-                Err(error) => warn!(path = %found, %error, "failed to read the pin directory"),
-            }
+        let tag = tag(instance);
+
+        let mut inheritance = Inheritance::Nothing;
+        if preloaded.is_none()
+            && let Some(found) = &pins
+        {
+            inheritance = inherit(found, &limits, hook, tag)?;
             if let Err(error) = found.create() {
                 warn!(%error, "failed to create the pin directory; the data plane stops when the agent exits");
                 pins = None;
             }
         }
-        let mut object = match taken {
-            Some(object) => object,
-            None => {
-                let load = || Object::load_for(hook, &limits, pins.as_ref().map(Pins::maps));
-                let mut object = preloaded.map_or_else(load, Ok)?;
-                if let Some(pins) = &pins {
-                    let left = std::slice::from_ref(pins.maps());
-                    publish_xdp_program(&mut object, left, pins);
-                }
-                object
+
+        let started_empty = matches!(inheritance, Inheritance::Nothing);
+        let mut object = match inheritance {
+            Inheritance::Migrated(object) => *object,
+            Inheritance::Nothing | Inheritance::Maps => {
+                load(preloaded, hook, &limits, pins.as_ref())?
             }
         };
-        if let Some(pins) = pins.as_ref().filter(|_| !adopt)
+        if started_empty
+            && let Some(pins) = &pins
             && let Err(error) = pin_layout(pins, &pinned_layout(pins))
         {
             warn!(error = %chain(&error), "failed to pin the map layout; an upgrade will drop connections");
         }
+
         let mut map_sync = MapSync::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
         if let Some(pins) = &pins {
             pins.record_object(&fingerprint());
             object.pin_programs(&limits, pins.maps());
             map_sync.pin_tables(TablePins::create(pins));
         }
-        if adopt {
+        if !started_empty {
             info!("taking over the previous agent's data plane");
             map_sync.recover(&object.maps);
         }
+
         let closed = ClosedPort::take()
             .inspect_err(
                 |error| warn!(%error, "failed to reserve the closed port used for TCP resets"),
             )
             .ok();
+        let monitor = watch_flow_tables(&mut object, pins.as_ref(), &mut limits)?;
 
-        object
-            .maps
-            .release_flow_tables()
-            .map_err(|source| LoadError::Map { name: "FLOWS4", source })?;
-        let tables = &object.maps.flow_tables;
-        tables.set_pins(pins.as_ref().map(Pins::maps));
-        let monitor = match Monitor::start(tables) {
-            Ok(monitor) => Some(monitor),
-            Err(error) => {
-                warn!("failed to watch the flow tables; allocating them whole: {error:#}");
-                limits.grows = false;
-                tables.raise_limits(&limits)?;
-                None
-            }
-        };
-        let (started_empty, tag) = (!adopt, tag(instance));
         let mut kernel = Self {
             object,
             limits,
@@ -182,11 +135,116 @@ impl Kernel {
     pub(crate) fn set_vacated(&mut self, is_vacated: bool) {
         let map = &mut self.object.maps.settings;
         let written = map.get(&0, 0).and_then(|mut settings| {
-            settings.flags = settings.flags & !VACATED | if is_vacated { VACATED } else { 0 };
+            if is_vacated {
+                settings.flags |= VACATED;
+            } else {
+                settings.flags &= !VACATED;
+            }
             map.set(0, settings, 0)
         });
+
         if let Err(error) = written {
             warn!(error = %chain(&error), "failed to update SETTINGS");
+        }
+    }
+}
+
+/// What remains of a previous agent's data plane.
+enum Inheritance {
+    Nothing,
+    /// The pinned maps can be used as they are.
+    Maps,
+    /// New programs and maps have taken over the entries and links.
+    Migrated(Box<Object>),
+}
+
+/// The instance's pins; `None` if bpffs is missing, or cannot be restricted to root.
+fn secure_pins(instance: &str) -> Option<Pins> {
+    let Some(pins) = Pins::of(instance) else {
+        warn!("bpffs is not mounted at /sys/fs/bpf; the data plane stops when the agent exits");
+        return None;
+    };
+
+    if let Err(error) = pins.restrict_to_root() {
+        warn!(
+            %error,
+            "failed to restrict access to the pin directory; the data plane stops when the agent exits"
+        );
+        return None;
+    }
+    Some(pins)
+}
+
+/// Keeps the data plane that a previous agent has left, migrates it, or else removes it.
+fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inheritance, LoadError> {
+    if let Err(error) = FlowTables::recover(pins.maps()) {
+        warn!(error = %chain(&error), "failed to finish growing a flow table; recent connections may be lost");
+    }
+
+    let left = match pins.leftovers() {
+        Ok(left) => left,
+        Err(error) => {
+            warn!(path = %pins, %error, "failed to read the pin directory");
+            return Ok(Inheritance::Nothing);
+        }
+    };
+    if left.is_empty() {
+        return Ok(Inheritance::Nothing);
+    }
+    if pins.is_only_leftover(&left) && fits(pins, &left[0], limits)? {
+        return Ok(Inheritance::Maps);
+    }
+
+    match take_over(pins, &left, limits, hook, tag) {
+        Ok(object) => Ok(Inheritance::Migrated(Box::new(object))),
+        Err(error) => {
+            warn!(
+                error = %chain(&error),
+                "failed to take over the previous data plane; replacing it and dropping its connections"
+            );
+            if let Err(error) = pins.remove() {
+                warn!(%error, "failed to remove the bpffs pins");
+            }
+            Ok(Inheritance::Nothing)
+        }
+    }
+}
+
+/// Loads the programs unless they are preloaded, and publishes the XDP program.
+fn load(
+    preloaded: Option<Object>,
+    hook: Hook,
+    limits: &Limits,
+    pins: Option<&Pins>,
+) -> Result<Object, LoadError> {
+    let mut object = match preloaded {
+        Some(object) => object,
+        None => Object::load_for(hook, limits, pins.map(Pins::maps))?,
+    };
+
+    if let Some(pins) = pins {
+        publish_xdp_program(&mut object, std::slice::from_ref(pins.maps()), pins);
+    }
+    Ok(object)
+}
+
+/// Starts the thread that resizes the flow tables. If that fails, they get their full size at once.
+fn watch_flow_tables(
+    object: &mut Object,
+    pins: Option<&Pins>,
+    limits: &mut Limits,
+) -> Result<Option<Monitor>, LoadError> {
+    let maps = &mut object.maps;
+    maps.release_flow_tables().map_err(|source| LoadError::Map { name: "FLOWS4", source })?;
+    maps.flow_tables.set_pins(pins.map(Pins::maps));
+
+    match Monitor::start(&maps.flow_tables) {
+        Ok(monitor) => Ok(Some(monitor)),
+        Err(error) => {
+            warn!("failed to watch the flow tables; allocating them whole: {error:#}");
+            limits.grows = false;
+            maps.flow_tables.raise_limits(limits)?;
+            Ok(None)
         }
     }
 }
@@ -195,6 +253,7 @@ impl Kernel {
 pub(crate) fn clear(instance: &str) {
     let Some(pins) = Pins::of(instance) else { return };
     remove_filters(&pins, tag(instance), &BTreeSet::new(), &BTreeSet::new());
+
     if Pins::instance_dirs().len() > 1 && capabilities::missing_for_ebpf().is_some() {
         // Another instance may be chained behind the old program, and unlinking it safely needs BPF capabilities.
         info!(
@@ -209,36 +268,42 @@ pub(crate) fn clear(instance: &str) {
 /// Pins the XDP program for other instances, and substitutes it in their chains for the programs pinned in `left`.
 pub(crate) fn publish_xdp_program(object: &mut Object, left: &[PathBuf], pins: &Pins) {
     let replaces_one = left.iter().any(|place| place.join(xdp_chain::PROGRAM).exists());
-    if !object.hands_on || !object.has_xdp() && !replaces_one {
+    let is_needed = object.has_xdp() || replaces_one;
+    if !object.hands_on || !is_needed {
         return;
     }
-    let program = object.xdp().and_then(|it| it.fd().map_err(|error| load_error(XDP, &error)));
-    let shown = program.map_err(|error| chain(&error)).and_then(|program| {
-        xdp_chain::replace_predecessor(left, pins.maps(), program.as_fd())
-            .map_err(|error| chain(&error))
-    });
-    if let Err(error) = shown {
-        warn!(%error, "failed to pin the XDP program; other instances cannot share its interfaces");
+
+    if let Err(error) = replace_xdp_program(object, left, pins) {
+        warn!(error = %chain(&*error), "failed to pin the XDP program; other instances cannot share its interfaces");
     }
+}
+
+fn replace_xdp_program(object: &mut Object, left: &[PathBuf], pins: &Pins) -> anyhow::Result<()> {
+    let program = object.xdp()?.fd().map_err(|error| load_error(XDP, &error))?;
+    xdp_chain::replace_predecessor(left, pins.maps(), program.as_fd())?;
+    Ok(())
 }
 
 /// Whether the pinned maps have the required layout and sizes.
 fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError> {
     let wanted = Unloaded::make(limits)?;
     let layout = wanted.layout();
-    let same = match read_layout(left) {
+    let has_same_layout = match read_layout(left) {
         Some(known) => known == layout,
         // Early releases pinned no layout description; their directory's version number implies this one.
         None => pin_layout(pins, &layout).is_ok(),
     };
-    let expected = |name: &str, entries: u32| {
+    if !has_same_layout {
+        return Ok(false);
+    }
+
+    Ok(pins.maps_match(|name, entries| {
         let mut info = wanted.info(name)?;
         if let Some((group, spec)) = sizes::all().find(|(_, spec)| spec.name == name) {
             // The table may have grown.
-            info.max_entries =
-                entries.max(info.max_entries).min(sizes::entries(group, spec, limits, u32::MAX));
+            let full_size = sizes::entries(group, spec, limits, u32::MAX);
+            info.max_entries = entries.max(info.max_entries).min(full_size);
         }
         Some(info)
-    };
-    Ok(same && pins.maps_match(expected))
+    }))
 }

@@ -37,14 +37,17 @@ fn find_clock_writer(clock: &Path) -> Option<RunningAgent> {
     let data = MapData::from_pin(clock).ok()?;
     let id = map_info(data.fd().as_fd(), "CLOCK").ok()?.id;
     let clock: Array<_, Clock> = Map::Array(data).try_into().ok()?;
+
     let read = || clock.get(&0, 0).ok().map(|clock| clock.seconds);
     let first = read()?;
     if seconds().saturating_sub(first) >= AGENT_TIMEOUT_SECONDS {
         return None;
     }
+
     if let Some(pid) = holder(id) {
         return Some(RunningAgent { pid: Some(pid) });
     }
+
     let until = Instant::now() + HEARTBEAT_TIMEOUT;
     while Instant::now() < until {
         if read()? != first {
@@ -57,21 +60,33 @@ fn find_clock_writer(clock: &Path) -> Option<RunningAgent> {
 
 /// The PID of another process that has the map with this id open.
 fn holder(map: u32) -> Option<u32> {
-    let processes = fs::read_dir("/proc").ok()?.filter_map(Result::ok);
-    let others = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    others.filter(|pid| *pid != std::process::id()).find(|pid| has_open(*pid, map))
+    for entry in fs::read_dir("/proc").ok()?.flatten() {
+        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
+            continue;
+        };
+        if pid != std::process::id() && has_open(pid, map) {
+            return Some(pid);
+        }
+    }
+    None
 }
 
 fn has_open(pid: u32, map: u32) -> bool {
-    let is_it = |file: fs::DirEntry| {
-        let to = fs::read_link(file.path()).ok()?;
-        to.to_str()?.contains("bpf-map").then_some(())?;
-        let info = format!("/proc/{pid}/fdinfo/{}", file.file_name().to_str()?);
-        let info = fs::read_to_string(info).ok()?;
-        // Linux kernel/bpf/syscall.c, bpf_map_show_fdinfo.
-        let id = info.lines().find_map(|line| line.strip_prefix("map_id:"))?;
-        (id.trim().parse() == Ok(map)).then_some(())
-    };
-    let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
-    files.filter_map(Result::ok).any(|file| is_it(file).is_some())
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
+    descriptors.flatten().any(|descriptor| map_id(pid, &descriptor) == Some(map))
+}
+
+/// The id of the map to which an entry of `/proc/<pid>/fd` refers.
+fn map_id(pid: u32, descriptor: &fs::DirEntry) -> Option<u32> {
+    let target = fs::read_link(descriptor.path()).ok()?;
+    if !target.to_str()?.contains("bpf-map") {
+        return None;
+    }
+
+    let path = format!("/proc/{pid}/fdinfo/{}", descriptor.file_name().to_str()?);
+    let info = fs::read_to_string(path).ok()?;
+
+    // Linux kernel/bpf/syscall.c, bpf_map_show_fdinfo.
+    let id = info.lines().find_map(|line| line.strip_prefix("map_id:"))?;
+    id.trim().parse().ok()
 }

@@ -25,6 +25,7 @@ use super::handshakes::{self, HandshakeCounters};
 use super::object::LoadError;
 use super::records::{Records, ReplicationMaps};
 use crate::config::Limits;
+use crate::drivers::dataplane::Fence;
 
 /// The eBPF maps. Each field is the lower-case name of its map.
 pub struct Maps {
@@ -151,15 +152,10 @@ impl Maps {
         flow_tables: Arc<FlowTables>,
     ) -> Result<Self, LoadError> {
         let fd = |name| owned_fd(programs, name);
-        let records = || -> Result<Records, LoadError> {
-            Ok(Records {
-                tables: Arc::clone(&flow_tables),
-                stats: fd("STATS")?,
-                backends: fd("BACKENDS")?,
-                is_inherited: false,
-            })
-        };
-        let (own, records) = ([Some(records()?), Some(records()?)], records()?);
+        let for_next_hops = records(programs, &flow_tables)?;
+        let for_affinity = records(programs, &flow_tables)?;
+        let for_replication = records(programs, &flow_tables)?;
+
         Ok(Self {
             leases_fd: fd("LEASES")?,
             backends_fd: fd("BACKENDS")?,
@@ -178,9 +174,9 @@ impl Maps {
                 backends: duplicate(programs, "BACKEND_STATS")?,
             }),
             flow_tables,
-            records: own,
+            records: [Some(for_next_hops), Some(for_affinity)],
             travels: Some(ReplicationMaps {
-                records,
+                records: for_replication,
                 changes: [
                     duplicate(programs, "NAT_CHANGES4")?,
                     duplicate(programs, "NAT_CHANGES6")?,
@@ -228,15 +224,23 @@ impl Maps {
     /// # Errors
     ///
     /// The descriptor could not be duplicated.
-    pub fn fence(&self) -> Result<crate::drivers::dataplane::Fence, LoadError> {
+    pub fn fence(&self) -> Result<Fence, LoadError> {
         let error = |source| LoadError::Map { name: "LEASES", source };
         let fd = || self.leases_fd.try_clone().map_err(MapError::IoError).map_err(error);
+
         let data = MapData::from_fd(fd()?).map_err(error)?;
-        Ok(crate::drivers::dataplane::Fence::new(
-            Map::Array(data).try_into().map_err(error)?,
-            fd()?,
-        ))
+        let leases = Map::Array(data).try_into().map_err(error)?;
+        Ok(Fence::new(leases, fd()?))
     }
+}
+
+fn records(programs: &Ebpf, tables: &Arc<FlowTables>) -> Result<Records, LoadError> {
+    Ok(Records {
+        tables: Arc::clone(tables),
+        stats: owned_fd(programs, "STATS")?,
+        backends: owned_fd(programs, "BACKENDS")?,
+        is_inherited: false,
+    })
 }
 
 /// The names and sizes of the maps that depend on `limits`.
@@ -254,9 +258,11 @@ pub(crate) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)
         ("BACKEND_STATS", limits.backends),
         ("POOL_CELLS", limits.frontends),
     ];
+
     // Room for the largest cluster takes 2 MiB, which only agents with room for its Pods need.
     let nodes = [("NODES", MAX_ENTRIES), ("PEERS", 4 * MAX_ENTRIES), ("PEER_IPS", 2 * MAX_ENTRIES)];
     let nodes = (limits.backends > Limits::default().backends).then_some(nodes);
+
     let flow_tables =
         sizes::all().map(|(group, spec)| (spec.name, sizes::entries(group, spec, limits, 0)));
     sizes.into_iter().chain(nodes.into_iter().flatten()).chain(flow_tables)

@@ -163,14 +163,14 @@ impl Object {
         hands_on: bool,
     ) -> Result<Self, LoadError> {
         let mut loader = loader(limits);
-        let number = if hands_on { &1_u8 } else { &0 };
-        loader.override_global("HAS_TAIL_CALLS", number, false);
+        set_flag(&mut loader, "HAS_TAIL_CALLS", hands_on);
         if let Some(pins) = pins {
             loader.map_pin_path(capture::SECTION, pins.join(capture::PIN));
             for name in maps::names() {
                 loader.map_pin_path(name, pins.join(name));
             }
         }
+
         let mut programs = loader.load(object)?;
 
         let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls: hands_on };
@@ -185,12 +185,16 @@ impl Object {
             with_signals_blocked(|| load_both(&mut programs, hook))?;
             installed.join().unwrap_or_else(|panic| resume_unwind(panic)).map_err(LoadError::from)
         })?;
+
         trace::forward(&mut programs);
         let maps = Maps::take(&mut programs, tables)?;
         if limits.grows {
             // These descriptors would keep outgrown maps alive.
-            sizes::all().for_each(|(_, spec)| drop(programs.take_map(spec.name)));
+            for (_, spec) in sizes::all() {
+                drop(programs.take_map(spec.name));
+            }
         }
+
         memory::return_freed();
         Ok(Self { maps, programs, hands_on, originals })
     }
@@ -219,6 +223,7 @@ impl Object {
         let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
         let program: &mut CgroupSockAddr =
             program.try_into().map_err(|error| load_error(name, &error))?;
+
         match with_signals_blocked(|| program.load()) {
             Ok(()) | Err(ProgramError::AlreadyLoaded) => Ok(program),
             Err(error) => Err(load_error(name, &error)),
@@ -278,12 +283,15 @@ const NO_BTF: &str = "btf_vmlinux is malformed";
 
 /// Loads the ingress and egress programs in parallel, to shorten verification.
 fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
-    let name = if hook == Hook::Xdp { XDP } else { CHECK };
-    let (mut xdp, mut tc, mut egress) = (None, None, None);
-    for (known, program) in programs.programs_mut() {
+    let xdp_name = if hook == Hook::Xdp { XDP } else { CHECK };
+
+    let mut xdp = None;
+    let mut tc = None;
+    let mut egress = None;
+    for (name, program) in programs.programs_mut() {
         match program {
-            Program::Xdp(program) if known == name => xdp = Some(program),
-            Program::SchedClassifier(program) => match known {
+            Program::Xdp(program) if name == xdp_name => xdp = Some(program),
+            Program::SchedClassifier(program) => match name {
                 EGRESS => egress = Some(program),
                 TC if hook == Hook::Tc => tc = Some(program),
                 _ => {}
@@ -291,8 +299,9 @@ fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
             _ => {}
         }
     }
-    let xdp = xdp.ok_or(LoadError::Missing(name))?;
+    let xdp = xdp.ok_or(LoadError::Missing(xdp_name))?;
     let egress = egress.ok_or(LoadError::Missing(EGRESS))?;
+
     thread::scope(|scope| {
         let egress = scope.spawn(|| load_tc(EGRESS, egress));
         let mut loaded = load_xdp(xdp);
@@ -319,21 +328,18 @@ fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
     if program.fd().is_ok() {
         return Ok(());
     }
+    let Err(error) = program.load() else { return Ok(()) };
 
-    program.load().map_err(|error| match &error {
-        ProgramError::LoadError { io_error, verifier_log }
-            if io_error.raw_os_error() == Some(libc::EINVAL)
-                && verifier_log.to_string().is_empty() =>
-        {
-            LoadError::Frames
+    if let ProgramError::LoadError { io_error, verifier_log } = &error {
+        let log = verifier_log.to_string();
+        if io_error.raw_os_error() == Some(libc::EINVAL) && log.is_empty() {
+            return Err(LoadError::Frames);
         }
-        ProgramError::LoadError { verifier_log, .. }
-            if verifier_log.to_string().contains(NO_TAIL_CALLS) =>
-        {
-            LoadError::TailCalls
+        if log.contains(NO_TAIL_CALLS) {
+            return Err(LoadError::TailCalls);
         }
-        _ => load_error(XDP, &error),
-    })
+    }
+    Err(load_error(XDP, &error))
 }
 
 /// Loads only the XDP program, without multi-buffer support.
@@ -349,11 +355,14 @@ pub(crate) fn load_xdp_alone(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, LoadEr
 fn without_frags(object: &[u8]) -> Vec<u8> {
     const NAME: &[u8] = b"xdp.frags\0";
     const PLAIN: &[u8] = b"xdp\0\0\0\0\0\0\0";
-    let mut object = object.to_vec();
-    let found = object.windows(NAME.len()).enumerate().filter(|(_, name)| *name == NAME);
-    let places: Vec<_> = found.map(|(at, _)| at).collect();
-    places.into_iter().for_each(|at| object[at..at + NAME.len()].copy_from_slice(PLAIN));
-    object
+
+    let mut renamed = object.to_vec();
+    for (offset, bytes) in object.windows(NAME.len()).enumerate() {
+        if bytes == NAME {
+            renamed[offset..offset + NAME.len()].copy_from_slice(PLAIN);
+        }
+    }
+    renamed
 }
 
 /// The ELF object; empty if the build had none.
@@ -367,8 +376,12 @@ fn object() -> Result<Vec<u8>, LoadError> {
         return Err(LoadError::Empty);
     }
 
-    let tagged = context_tags::are_needed().then(|| context_tags::add(&object)).flatten();
-    Ok(tagged.unwrap_or(object))
+    if context_tags::are_needed()
+        && let Some(tagged) = context_tags::add(&object)
+    {
+        return Ok(tagged);
+    }
+    Ok(object)
 }
 
 fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
@@ -377,25 +390,36 @@ fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
     for (name, size) in maps::sizes(limits) {
         loader.map_max_entries(name, size);
     }
+
     // Leaving out IPv6 halves the verifier's work, which saves half a second at startup.
-    loader.override_global("HAS_IPV6", if limits.ipv6 { &1_u8 } else { &0 }, false);
-    let retval = is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval);
-    let number = if retval.unwrap_or(false) { &1_u8 } else { &0 };
-    loader.override_global("HAS_SET_RETVAL", number, false);
+    set_flag(&mut loader, "HAS_IPV6", limits.ipv6);
+
+    let probe = is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval);
+    set_flag(&mut loader, "HAS_SET_RETVAL", probe.unwrap_or(false));
     loader
+}
+
+/// Overrides a boolean global variable of the programs.
+pub(super) fn set_flag(loader: &mut EbpfLoader<'_>, name: &'static str, is_set: bool) {
+    let value = if is_set { &1_u8 } else { &0 };
+    loader.override_global(name, value, false);
 }
 
 /// The key and value fields of this build's maps.
 pub(crate) fn layout_of(info: impl Fn(&str) -> Option<MapInfo>) -> Layout {
+    let mut layout = Layout::default();
     let object = embedded();
-    let types = Types::of(&object);
-    let elements = |name: &str| {
-        let (types, info) = (types.as_ref()?, info(name)?);
-        let key = types.fields(info.btf_key_type_id)?;
-        let value = types.fields(info.btf_value_type_id)?;
-        Some((name.to_owned(), Elements { key, value }))
-    };
-    Layout(maps::names().filter_map(elements).collect())
+    let Some(types) = Types::of(&object) else { return layout };
+
+    for name in maps::names() {
+        if let Some(info) = info(name)
+            && let Some(key) = types.fields(info.btf_key_type_id)
+            && let Some(value) = types.fields(info.btf_value_type_id)
+        {
+            layout.0.insert(name.to_owned(), Elements { key, value });
+        }
+    }
+    layout
 }
 
 /// This build's maps without programs, for comparison with pinned ones. Each has one element, because full-size
@@ -429,32 +453,35 @@ impl Unloaded {
 
 /// Summarises a load error on one line. The full verifier log goes to the debug log.
 pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError {
-    let reported = match error {
-        ProgramError::LoadError { io_error, verifier_log } => {
-            let log = verifier_log.to_string();
-            debug!(program = name, %log, "verification failed");
-            if log.contains(NO_BTF) && !context_tags::are_needed() {
-                return LoadError::NoBtf(name);
-            }
-
-            // The verifier returns `EACCES` too, but with a log.
-            if log.is_empty()
-                && let Some(errno @ (libc::EPERM | libc::EACCES)) = io_error.raw_os_error()
-            {
-                let io_error = io::Error::from_raw_os_error(errno);
-                let error = SyscallError { call: "bpf_prog_load", io_error };
-                return LoadError::Aya(ProgramError::from(error).into());
-            }
-
-            let statistics = ["verification time", "stack depth", "subprog ", "processed "];
-            let conclusion = log
-                .lines()
-                .rfind(|line| !line.is_empty() && !statistics.iter().any(|s| line.starts_with(s)));
-            format!("{io_error}: {}", conclusion.unwrap_or("no verifier log"))
-        }
-        error => error.to_string(),
+    let ProgramError::LoadError { io_error, verifier_log } = error else {
+        return LoadError::Program { name, said: error.to_string() };
     };
-    LoadError::Program { name, said: reported }
+
+    let log = verifier_log.to_string();
+    debug!(program = name, %log, "verification failed");
+    if log.contains(NO_BTF) && !context_tags::are_needed() {
+        return LoadError::NoBtf(name);
+    }
+
+    // The verifier returns `EACCES` too, but with a log.
+    if log.is_empty()
+        && let Some(errno @ (libc::EPERM | libc::EACCES)) = io_error.raw_os_error()
+    {
+        let io_error = io::Error::from_raw_os_error(errno);
+        let error = SyscallError { call: "bpf_prog_load", io_error };
+        return LoadError::Aya(ProgramError::from(error).into());
+    }
+
+    let conclusion = conclusion(&log).unwrap_or("no verifier log");
+    LoadError::Program { name, said: format!("{io_error}: {conclusion}") }
+}
+
+/// The last line of a verifier log before its statistics.
+fn conclusion(log: &str) -> Option<&str> {
+    const STATISTICS: [&str; 4] = ["verification time", "stack depth", "subprog ", "processed "];
+
+    let is_statistic = |line: &str| STATISTICS.iter().any(|prefix| line.starts_with(prefix));
+    log.lines().rfind(|line| !line.is_empty() && !is_statistic(line))
 }
 
 pub(crate) fn xdp(programs: &mut Ebpf) -> Result<&mut Xdp, LoadError> {

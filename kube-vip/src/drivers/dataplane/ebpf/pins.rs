@@ -81,37 +81,38 @@ impl Pins {
 
     /// The device number of bpffs, which identifies the mount.
     pub(crate) fn device() -> Option<u64> {
-        std::fs::metadata(BPFFS).ok().filter(|_| Self::is_bpffs_mounted()).map(|it| it.dev())
+        let metadata = std::fs::metadata(BPFFS).ok()?;
+        Self::is_bpffs_mounted().then(|| metadata.dev())
     }
 
     /// Whether any instance has pinned an XDP link of that interface.
     pub(crate) fn has_xdp_link(ifindex: u32) -> bool {
-        let mut places = Self::instance_dirs().into_iter().flat_map(|instance| entries(&instance));
-        places.any(|directory| {
+        Self::map_dirs().any(|directory| {
             XDP_HOOKS.iter().any(|hook| numbers(&directory, hook).contains(&ifindex))
         })
     }
 
     /// The ids of the programs that the pinned links of all instances attach at a hook of an interface.
     pub(crate) fn attached_programs(hook: &str, ifindex: u32) -> Vec<u32> {
-        let places = Self::instance_dirs().into_iter().flat_map(|instance| entries(&instance));
-        places
-            .filter_map(|directory| {
-                link_field(&directory.join(format!("{hook}-{ifindex}")), "prog_id:")
-            })
-            .collect()
+        let links = Self::map_dirs().map(|directory| directory.join(format!("{hook}-{ifindex}")));
+        links.filter_map(|link| link_field(&link, "prog_id:")).collect()
     }
 
     /// The names of the instances that have pins; empty if bpffs is not mounted.
     pub(crate) fn instances() -> io::Result<BTreeSet<String>> {
-        match std::fs::read_dir(Self::all()) {
-            Ok(entries) => {
-                let names = entries.map(|entry| Ok(entry?.file_name().into_string().ok()));
-                names.filter_map(Result::transpose).collect()
+        let entries = match std::fs::read_dir(Self::all()) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
+            Err(error) => return Err(error),
+        };
+
+        let mut names = BTreeSet::new();
+        for entry in entries {
+            if let Ok(name) = entry?.file_name().into_string() {
+                names.insert(name);
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
-            Err(error) => Err(error),
         }
+        Ok(names)
     }
 
     /// The parent directory of all instances.
@@ -122,6 +123,11 @@ impl Pins {
     /// The directories of the instances.
     pub(crate) fn instance_dirs() -> Vec<PathBuf> {
         entries(&Self::all())
+    }
+
+    /// The map directories of all instances, of any layout version.
+    pub(super) fn map_dirs() -> impl Iterator<Item = PathBuf> {
+        Self::instance_dirs().into_iter().flat_map(|instance| entries(&instance))
     }
 
     /// Whether the instance has a pin directory, of any layout version.
@@ -152,15 +158,9 @@ impl Pins {
 
     /// The pin paths of a program's links to cgroups other than `cgroup`.
     pub(crate) fn other_socket_links(&self, program: &str, cgroup: Option<u64>) -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(&self.version).into_iter().flatten().filter_map(Result::ok);
-        let number = |name: &str| -> Option<u64> {
-            name.strip_prefix(program)?.strip_prefix('-')?.parse().ok()
-        };
-        let other = |name: &str| number(name).is_some_and(|number| Some(number) != cgroup);
-        entries
-            .filter(|entry| entry.file_name().to_str().is_some_and(other))
-            .map(|entry| entry.path())
-            .collect()
+        let mut links = entries(&self.version);
+        links.retain(|link| number(link, program).is_some_and(|id: u64| Some(id) != cgroup));
+        links
     }
 
     /// Records that this instance created the interface's clsact qdisc, for cleanup after `kill -9`. The marker is a
@@ -196,9 +196,13 @@ impl Pins {
         if let Err(error) = xdp_chain::leave_all(&self.version, |index| ingress.contains(&index)) {
             warn!(error = %chain(&error), "failed to detach an XDP program");
         }
+
         for (hook, kept) in [(TCX_INGRESS, ingress), (TCX_EGRESS, egress)] {
-            for ifindex in numbers(&self.version, hook).into_iter().filter(|it| !kept.contains(it))
-            {
+            for ifindex in numbers(&self.version, hook) {
+                if kept.contains(&ifindex) {
+                    continue;
+                }
+
                 let link = self.link(hook, ifindex);
                 if let Err(error) = std::fs::remove_file(&link) {
                     warn!(path = %link.display(), %error, "failed to remove a pinned link");
@@ -214,29 +218,38 @@ impl Pins {
     /// Restricts the pin directories to root. By default bpffs is world-writable, so another user could have created
     /// them first.
     pub(crate) fn restrict_to_root(&self) -> io::Result<()> {
-        [&Self::all(), &self.instance].into_iter().try_for_each(|directory| close(directory))
+        close(&Self::all())?;
+        close(&self.instance)
     }
 
     /// Lists the data planes of previous agents, oldest first. Removes an interrupted takeover, unless it was already
     /// handling traffic.
     pub(crate) fn leftovers(&self) -> io::Result<Vec<Leftover>> {
-        let [next, last] = [NEXT, LAST].map(|name| self.instance.join(name));
+        let next = self.instance.join(NEXT);
+        let last = self.instance.join(LAST);
         if next.join(LIVE).exists() {
             remove_tree(&last)?;
             std::fs::rename(&next, &last)?;
         } else {
             remove_tree(&next)?;
         }
-        let all = entries(&self.instance).into_iter();
-        let (mut left, empty): (Vec<_>, Vec<_>) = all.partition(|path| path.join("VIPS").exists());
-        empty.iter().try_for_each(|path| remove_tree(path))?;
-        left.sort_by_key(|path| *path == last);
-        Ok(left.into_iter().map(Leftover).collect())
+
+        let mut left = Vec::new();
+        for directory in entries(&self.instance) {
+            if directory.join("VIPS").exists() {
+                left.push(Leftover(directory));
+            } else {
+                remove_tree(&directory)?;
+            }
+        }
+
+        left.sort_by_key(|Leftover(directory)| *directory == last);
+        Ok(left)
     }
 
     /// Whether `left` consists of exactly the current layout version's directory.
     pub(crate) fn is_only_leftover(&self, left: &[Leftover]) -> bool {
-        matches!(left, [one] if one.0 == self.version)
+        matches!(left, [Leftover(directory)] if *directory == self.version)
     }
 
     /// Creates the staging directory for a takeover.
@@ -273,6 +286,7 @@ impl Pins {
             }
             remove_tree(old)?;
         }
+
         std::fs::rename(&next.version, &self.version)?;
         std::fs::remove_dir(self.version.join(LIVE))
     }
@@ -289,12 +303,15 @@ impl Pins {
             cache::NAME,
             cache::SEEDS,
         ];
-        let is_new = |name| additions.contains(&name) && !self.version.join(name).exists();
-        maps::names().filter(|name| !is_new(*name)).all(|name| {
-            let pinned = MapData::from_pin(self.version.join(name)).ok();
-            let pinned = pinned.and_then(|it| map_info(it.fd().as_fd(), "a pinned map").ok());
-            let both = pinned.and_then(|it| Some((it, wanted(name, it.max_entries)?)));
-            both.is_some_and(|(pinned, wanted)| pinned.shape() == wanted.shape())
+
+        maps::names().all(|name| {
+            let pin = self.version.join(name);
+            if additions.contains(&name) && !pin.exists() {
+                return true;
+            }
+
+            let Some(pinned) = pinned_map_info(&pin) else { return false };
+            wanted(name, pinned.max_entries).is_some_and(|wanted| pinned.shape() == wanted.shape())
         })
     }
 
@@ -305,10 +322,12 @@ impl Pins {
                 warn!(path = %version.display(), error = %chain(&error), "failed to leave an XDP chain");
             }
         }
+
         let result = remove_tree(&self.instance).or_else(|error| self.remove_named(error));
         if let Some(instance) = self.instance.file_name().and_then(|name| name.to_str()) {
             hidden_pins::remove_record(instance);
         }
+
         // The parent is shared, so this succeeds only for the last instance.
         if let Some(parent) = self.instance.parent() {
             let _ = std::fs::remove_dir(parent);
@@ -322,6 +341,7 @@ impl Pins {
             let _ = std::fs::remove_file(self.version.join(name));
         }
         let _ = std::fs::remove_dir(&self.version);
+
         match std::fs::remove_dir(&self.instance) {
             Err(_) if self.instance.exists() => Err(error),
             _ => Ok(()),
@@ -370,6 +390,11 @@ pub(crate) fn is_detached(link: &Path) -> bool {
     link_field(link, "ifindex:") == Some(0)
 }
 
+fn pinned_map_info(pin: &Path) -> Option<MapInfo> {
+    let map = MapData::from_pin(pin).ok()?;
+    map_info(map.fd().as_fd(), "a pinned map").ok()
+}
+
 /// A number from the fdinfo of a pinned link.
 fn link_field(link: &Path, field: &str) -> Option<u32> {
     let link = sys::open_pinned(link).ok()?;
@@ -384,7 +409,7 @@ pub(super) fn object_directory(maps: &Path, fingerprint: &str) -> PathBuf {
 
 /// Whether the programs over the maps in `directory` are known to have another fingerprint.
 pub(crate) fn has_other_object(directory: &Path, fingerprint: &str) -> bool {
-    entries(&directory.join(OBJECT)).iter().any(|it| !it.ends_with(fingerprint))
+    entries(&directory.join(OBJECT)).iter().any(|object| !object.ends_with(fingerprint))
 }
 
 /// The name of an interface, unless it is gone.
@@ -401,10 +426,13 @@ pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
 /// The numbers of the directory entries named `<name>-<number>`.
 pub(crate) fn numbers<N: std::str::FromStr>(directory: &Path, name: &str) -> Vec<N> {
     let (subdirectory, name) = name.rsplit_once('/').unwrap_or(("", name));
-    let number = |path: &PathBuf| {
-        path.file_name()?.to_str()?.strip_prefix(name)?.strip_prefix('-')?.parse().ok()
-    };
-    entries(&directory.join(subdirectory)).iter().filter_map(number).collect()
+    entries(&directory.join(subdirectory)).iter().filter_map(|path| number(path, name)).collect()
+}
+
+/// The number of a file named `<name>-<number>`.
+fn number<N: std::str::FromStr>(path: &Path, name: &str) -> Option<N> {
+    let file_name = path.file_name()?.to_str()?;
+    file_name.strip_prefix(name)?.strip_prefix('-')?.parse().ok()
 }
 
 /// Restricts a directory to root. If another user owns it, removes it with its contents.
@@ -413,6 +441,7 @@ fn close(directory: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         found => found?,
     };
+
     if found.uid() != 0 || !found.is_dir() {
         warn!(path = %directory.display(), uid = found.uid(), "removing an untrusted pin directory");
         return if found.is_dir() {
@@ -421,6 +450,7 @@ fn close(directory: &Path) -> io::Result<()> {
             std::fs::remove_file(directory)
         };
     }
+
     if found.mode() & 0o077 == 0 {
         return Ok(());
     }

@@ -35,31 +35,40 @@ impl PreloadTask {
 
     /// As [`begin`](Self::begin), for the hook that the host is likely to use.
     pub fn begin_for(hook: Hook, instance: &str, limits: &Limits) -> Option<Self> {
-        let pins = Pins::of(instance).filter(|pins| pins.restrict_to_root().is_ok());
-        let pins = pins.filter(|pins| !pins.exists())?.create_staging().ok()?;
-        let limits = limits.clone();
-        let (of, maps) = (limits.clone(), pins.clone());
-        let task = spawn_blocking(move || load(hook, &of, &maps));
-        Some(Self { hook, pins, limits, task })
+        let pins = Pins::of(instance)?;
+        pins.restrict_to_root().ok()?;
+        if pins.exists() {
+            return None;
+        }
+        let pins = pins.create_staging().ok()?;
+
+        let task_limits = limits.clone();
+        let task_pins = pins.clone();
+        let task = spawn_blocking(move || load(hook, &task_limits, &task_pins));
+        Some(Self { hook, pins, limits: limits.clone(), task })
     }
 
     /// Starts over if the limits differ from the expected ones.
     #[must_use]
     pub fn resize(self, limits: &Limits) -> Self {
-        let limits = limits.clone();
-        if limits == self.limits {
+        if *limits == self.limits {
             return self;
         }
-        let Self { hook, pins, task: before, .. } = self;
-        let (of, maps, runtime) = (limits.clone(), pins.clone(), Handle::current());
+
+        let Self { hook, pins, task: previous, .. } = self;
+        let task_limits = limits.clone();
+        let task_pins = pins.clone();
+        let runtime = Handle::current();
+
         let task = spawn_blocking(move || {
-            drop(runtime.block_on(before));
-            maps.empty()
-                .inspect_err(|error| debug!(%error, "failed to preload the programs"))
-                .ok()?;
-            load(hook, &of, &maps)
+            drop(runtime.block_on(previous));
+            if let Err(error) = task_pins.empty() {
+                debug!(%error, "failed to preload the programs");
+                return None;
+            }
+            load(hook, &task_limits, &task_pins)
         });
-        Self { hook, pins, limits, task }
+        Self { hook, pins, limits: limits.clone(), task }
     }
 
     /// Waits for the programs. After a failure, the regular load reports the error.
@@ -86,7 +95,10 @@ fn load(hook: Hook, limits: &Limits, pins: &Pins) -> Option<Object> {
 impl PreloadedPrograms {
     /// Moves the pins into place and returns the programs, if they were loaded with these limits.
     pub(crate) fn promote(self, pins: &Pins, limits: &Limits) -> Option<Object> {
-        let fits = self.limits == *limits;
-        (fits && rename(self.pins.maps(), pins.maps()).is_ok()).then_some(self.object)
+        if self.limits != *limits {
+            return None;
+        }
+        rename(self.pins.maps(), pins.maps()).ok()?;
+        Some(self.object)
     }
 }

@@ -54,16 +54,20 @@ pub(crate) fn find() -> Option<String> {
     Some(advice.into())
 }
 
-fn advice(bpffs: bool, cgroup: bool) -> String {
+fn advice(has_bpffs: bool, has_cgroup: bool) -> String {
     let mut text = format!(
         "grant the capabilities {} (in a manifest: securityContext.capabilities.add)",
         FOR_PROGRAMS.join(" and ")
     );
-    let paths = [
-        (bpffs, "/sys/fs/bpf at the same path (so that programs outlive the container)"),
-        (cgroup, "/sys/fs/cgroup at /host/cgroup (so that host processes can reach the VIPs)"),
-    ];
-    let paths: Vec<_> = paths.iter().filter(|(there, _)| !there).map(|(_, path)| *path).collect();
+
+    let mut paths = Vec::new();
+    if !has_bpffs {
+        paths.push("/sys/fs/bpf at the same path (so that programs outlive the container)");
+    }
+    if !has_cgroup {
+        paths.push("/sys/fs/cgroup at /host/cgroup (so that host processes can reach the VIPs)");
+    }
+
     if !paths.is_empty() {
         text += &format!(", and mount as hostPath: {}", paths.join(", "));
     }

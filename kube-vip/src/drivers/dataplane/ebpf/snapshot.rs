@@ -78,19 +78,20 @@ impl FrontendSnapshot {
 
     /// The slot of a connection.
     pub fn slot(&self, flow: &Flow) -> Option<usize> {
-        let (seed, slots) = (self.recipe.seed, self.recipe.size.slots());
-        let hash = match self.by_client {
-            true => hash::of_client(seed, flow.client.ip()),
-            false => hash::of_flow(seed, flow.client, flow.vip, flow.protocol)?,
+        let seed = self.recipe.seed;
+        let hash = if self.by_client {
+            hash::of_client(seed, flow.client.ip())
+        } else {
+            hash::of_flow(seed, flow.client, flow.vip, flow.protocol)?
         };
-        Some(hash.slot(slots) as usize)
+        Some(hash.slot(self.recipe.size.slots()) as usize)
     }
 }
 
 impl MapSnapshot {
     /// The interface that a VIP is on.
     pub fn uplink_of(&self, vip: IpAddr) -> Option<Uplink> {
-        match self.records.get(&vip).and_then(|it| it.interface.as_ref()) {
+        match self.records.get(&vip).and_then(|record| record.interface.as_ref()) {
             Some(VipInterface::Named(name)) => self.uplinks.get(name).copied().or(self.uplink),
             _ => self.uplink,
         }
@@ -127,9 +128,15 @@ impl MapSnapshot {
     /// A backend's id, and its next hop if known.
     pub fn backend(&self, port: &TransportAddr, server: SocketAddr) -> Option<(u32, Option<Link>)> {
         let mut entries = self.frontends.get(port)?.recipe.entries();
-        let entry = entries.find(|it| (it.address, it.port) == (server.ip(), server.port()))?;
-        let [v4, v6] = self.ways.get(&entry.node).copied().unwrap_or_default();
-        Some((entry.backend, if server.is_ipv4() { v4 } else { v6 }))
+        let entry =
+            entries.find(|entry| entry.address == server.ip() && entry.port == server.port())?;
+        Some((entry.backend, self.next_hop(entry.node, server.ip())))
+    }
+
+    /// A node's next hop for the IP version of `address`.
+    fn next_hop(&self, node: u16, address: IpAddr) -> Option<Link> {
+        let [v4, v6] = *self.ways.get(&node)?;
+        if address.is_ipv4() { v4 } else { v6 }
     }
 
     /// The index into `NODES` by which a VIP's packets reach a peer. They stay on the VIP's link if they can, or the
@@ -138,15 +145,10 @@ impl MapSnapshot {
         let usual = *self.nodes.get(peer)?;
         let Some((interface, _)) = self.uplink_of(vip) else { return Some(usual) };
 
-        let others = self
-            .names
-            .iter()
-            .filter(|(_, name)| name.as_str() == peer)
-            .map(|(node, _)| u32::from(*node));
+        let of_peer = self.names.iter().filter(|(_, name)| name.as_str() == peer);
+        let others = of_peer.map(|(node, _)| u32::from(*node));
         for node in [usual].into_iter().chain(others) {
-            let [v4, v6] = self.ways.get(&(node as u16)).copied().unwrap_or_default();
-            let link = if vip.is_ipv4() { v4 } else { v6 };
-            if link.is_some_and(|link| link.interface == interface) {
+            if self.next_hop(node as u16, vip).is_some_and(|link| link.interface == interface) {
                 return Some(node);
             }
         }
@@ -156,7 +158,8 @@ impl MapSnapshot {
     /// The host id for each index into `NODES`.
     pub(crate) fn all_names(&self) -> BTreeMap<u16, Symbol> {
         let near = self.names.iter().map(|(node, name)| (u16::from(*node), *name));
-        near.chain(self.nodes.iter().map(|(name, node)| (*node as u16, name.into()))).collect()
+        let peers = self.nodes.iter().map(|(name, node)| (*node as u16, name.into()));
+        near.chain(peers).collect()
     }
 
     /// The host that handles a slot's flows: the slot's node if it runs an agent, otherwise the VIP's owner. `None`

@@ -26,47 +26,48 @@ impl TablePins {
     /// Creates the directory for table pins. On failure, pinning is disabled.
     pub(crate) fn create(pins: &Pins) -> Self {
         let directory = pins.maps().join(TABLES);
-        let made = std::fs::create_dir_all(&directory).inspect_err(|error| {
+        if let Err(error) = std::fs::create_dir_all(&directory) {
             warn!(
                 path = %directory.display(),
                 %error,
                 "failed to create the table pin directory; slot history will be lost on restart"
             );
-        });
-        Self { directory: made.is_ok().then_some(directory) }
+            return Self { directory: None };
+        }
+        Self { directory: Some(directory) }
     }
 
     /// Pins a table before it is installed. `first` means that the frontend probably has no pin yet. Returns whether
     /// the pin is temporary and needs [`replace`](Self::replace) afterwards.
     pub(crate) fn prepare(&self, id: u32, table: BorrowedFd<'_>, first: bool) -> bool {
-        let (Some(new), Some(directory)) = (self.staging_path(id), &self.directory) else {
-            return false;
-        };
-        if first && sys::pin(&directory.join(id.to_string()), table).is_ok() {
+        let Some(path) = self.table_path(id) else { return false };
+        if first && sys::pin(&path, table).is_ok() {
             return false;
         }
+
+        let Some(staging) = self.staging_path(id) else { return false };
         // An interrupted agent may have left a temporary pin.
-        let _ = std::fs::remove_file(&new);
-        let pinned = sys::pin(&new, table);
-        pinned
-            .inspect_err(
-                |error| warn!(path = %new.display(), %error, "failed to pin a Maglev table"),
-            )
-            .is_ok()
+        let _ = std::fs::remove_file(&staging);
+        if let Err(error) = sys::pin(&staging, table) {
+            warn!(path = %staging.display(), %error, "failed to pin a Maglev table");
+            return false;
+        }
+        true
     }
 
     /// Renames the temporary pin over that of the previous table.
     pub(crate) fn replace(&self, id: u32) {
-        let (Some(new), Some(directory)) = (self.staging_path(id), &self.directory) else { return };
-        if let Err(error) = std::fs::rename(&new, directory.join(id.to_string())) {
-            warn!(path = %new.display(), %error, "failed to pin a Maglev table");
+        let Some(staging) = self.staging_path(id) else { return };
+        let Some(path) = self.table_path(id) else { return };
+        if let Err(error) = std::fs::rename(&staging, path) {
+            warn!(path = %staging.display(), %error, "failed to pin a Maglev table");
         }
     }
 
     pub(crate) fn remove(&self, id: u32) {
-        if let Some(directory) = &self.directory {
+        if let Some(path) = self.table_path(id) {
             // A leftover pin only wastes memory.
-            let _ = std::fs::remove_file(directory.join(id.to_string()));
+            let _ = std::fs::remove_file(path);
         }
     }
 
@@ -90,16 +91,22 @@ impl TablePins {
         Some(self.directory.as_ref()?.join(format!("pool-{index}")))
     }
 
+    fn table_path(&self, id: u32) -> Option<PathBuf> {
+        Some(self.directory.as_ref()?.join(id.to_string()))
+    }
+
     fn staging_path(&self, id: u32) -> Option<PathBuf> {
         Some(self.directory.as_ref()?.join(format!("{id}-new")))
     }
 
     /// Opens the pinned table of frontend `id` whose map id is `number`.
     pub(crate) fn get(&self, id: u32, number: u32) -> Option<OwnedFd> {
-        let directory = self.directory.as_ref()?.join(id.to_string());
-        let tables = [Some(directory), self.staging_path(id)].into_iter().flatten();
-        tables.filter_map(|path| sys::open_pinned(&path).ok()).find(|table| {
-            map_info(table.as_fd(), "a pinned table").is_ok_and(|found| found.id == number)
-        })
+        for path in [self.table_path(id)?, self.staging_path(id)?] {
+            let Ok(table) = sys::open_pinned(&path) else { continue };
+            if map_info(table.as_fd(), "a pinned table").is_ok_and(|info| info.id == number) {
+                return Some(table);
+            }
+        }
+        None
     }
 }

@@ -31,15 +31,21 @@ impl TablePool {
     /// Adopts a previous agent's chunks.
     pub(crate) fn recover(&mut self, maps: &Maps, pins: &TablePins) -> Result<(), SysError> {
         self.chunks = pins.chunks();
-        let cells = 0..self.chunks.len() as u32 * CHUNK_CELLS;
-        let (mut used, mut lost) = (HashSet::new(), Vec::new());
+        let cells = self.chunks.len() as u32 * CHUNK_CELLS;
+
+        let mut used = HashSet::new();
+        let mut lost = Vec::new();
         sys::read_batches(maps.pool_cells.as_fd(), "POOL_CELLS", |ids: &[u32], values: &[u32]| {
-            used.extend(values.iter().filter_map(|value| value.checked_sub(1)));
-            lost.extend(
-                ids.iter().zip(values).filter(|(_, value)| **value > cells.end).map(|(id, _)| *id),
-            );
+            for (id, value) in ids.iter().zip(values) {
+                let Some(cell) = value.checked_sub(1) else { continue };
+                used.insert(cell);
+                if cell >= cells {
+                    lost.push(*id);
+                }
+            }
         })?;
-        self.retired = cells.filter(|cell| !used.contains(cell)).collect();
+        self.retired = (0..cells).filter(|cell| !used.contains(cell)).collect();
+
         // A chunk without a pin will be replaced, and its cells given to other frontends.
         sys::update_batch(maps.pool_cells.as_fd(), "POOL_CELLS", &lost, &vec![0_u32; lost.len()])
     }
@@ -58,47 +64,60 @@ impl TablePool {
         pins: &TablePins,
         tables: &[(u32, Option<&PooledTable>)],
     ) -> Result<(), SysError> {
-        self.reserve(maps, pins, tables.iter().filter(|(_, table)| table.is_some()).count())?;
+        let pooled = tables.iter().filter(|(_, table)| table.is_some()).count();
+        self.reserve(maps, pins, pooled)?;
+
+        // The frontends whose own map is no longer needed.
         let mut outdated = Vec::new();
-        for (id, table) in tables {
-            let old = cell_of(maps, *id)?;
-            let new = table.and_then(|table| Some((table, self.free.pop()?)));
-            if let Some((table, cell)) = new {
-                let chunk = &self.chunks[(cell / CHUNK_CELLS) as usize];
-                sys::update(chunk.as_fd(), "POOL_CHUNK", &(cell % CHUNK_CELLS), table)?;
-                if old.is_none()
-                    && sys::inner_id(maps.tables_sized.fd().as_fd(), "TABLES_SIZED", *id)?.is_some()
-                {
-                    outdated.push(*id);
-                }
+        let own_maps = maps.tables_sized.fd().as_fd();
+        for &(id, table) in tables {
+            let old = cell_of(maps, id)?;
+            let new = match table {
+                Some(table) => self.store(table)?,
+                None => None,
+            };
+
+            let enters_pool = old.is_none() && new.is_some();
+            if enters_pool && sys::inner_id(own_maps, "TABLES_SIZED", id)?.is_some() {
+                outdated.push(id);
             }
-            sys::update(
-                maps.pool_cells.as_fd(),
-                "POOL_CELLS",
-                id,
-                &new.map_or(0, |(_, cell)| cell + 1),
-            )?;
+
+            let value = new.map_or(0, |cell| cell + 1);
+            sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", &id, &value)?;
             self.retired.extend(old);
         }
+
         if !outdated.is_empty() {
             self.install_from(maps, self.chunks.len() - 1)?;
-            sys::remove_batch(maps.tables_sized.fd().as_fd(), "TABLES_SIZED", &outdated)?;
-            outdated.into_iter().for_each(|id| pins.remove(id));
+            sys::remove_batch(own_maps, "TABLES_SIZED", &outdated)?;
+            for id in outdated {
+                pins.remove(id);
+            }
         }
         Ok(())
+    }
+
+    /// Writes a table to a free cell, and returns that cell.
+    fn store(&mut self, table: &PooledTable) -> Result<Option<u32>, SysError> {
+        let Some(cell) = self.free.pop() else { return Ok(None) };
+        let chunk = &self.chunks[(cell / CHUNK_CELLS) as usize];
+        sys::update(chunk.as_fd(), "POOL_CHUNK", &(cell % CHUNK_CELLS), table)?;
+        Ok(Some(cell))
     }
 
     fn reserve(&mut self, maps: &Maps, pins: &TablePins, cells: usize) -> Result<(), SysError> {
         if self.free.len() >= cells {
             return Ok(());
         }
+
         while self.free.len() + self.retired.len() < cells + SPARE_CELLS {
-            let (chunk, index) =
-                (self.template.create(CHUNK_CELLS, Length::One)?, self.chunks.len() as u32);
+            let chunk = self.template.create(CHUNK_CELLS, Length::One)?;
+            let index = self.chunks.len() as u32;
             pins.pin_chunk(index, chunk.as_fd());
             self.chunks.push(chunk);
             self.retired.extend(index * CHUNK_CELLS..(index + 1) * CHUNK_CELLS);
         }
+
         let mut first = self.chunks.len() - 1;
         while first > 0 && sys::inner_id(maps.pool.as_fd(), "POOL", first as u32 - 1)?.is_none() {
             first -= 1;
@@ -116,8 +135,8 @@ impl TablePool {
 }
 
 pub(crate) fn install(maps: &Maps, first: u32, chunks: &[OwnedFd]) -> Result<(), SysError> {
-    let (indices, fds): (Vec<u32>, Vec<u32>) =
-        (first..).zip(chunks.iter().map(|it| sys::fd_number(it.as_fd()))).unzip();
+    let indices: Vec<u32> = (first..).take(chunks.len()).collect();
+    let fds: Vec<u32> = chunks.iter().map(|chunk| sys::fd_number(chunk.as_fd())).collect();
     sys::update_batch(maps.pool.as_fd(), "POOL", &indices, &fds)
 }
 

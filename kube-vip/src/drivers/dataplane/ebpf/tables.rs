@@ -31,6 +31,14 @@ impl Entry {
     fn slot(&self) -> Slot {
         Slot::on_any_node(self.backend, self.node)
     }
+
+    fn to_backend(self) -> Backend {
+        Backend { address: self.address, port: self.port, weight: self.weight, node: None }
+    }
+
+    fn target(&self) -> SlotTarget {
+        SlotTarget { backend: self.backend, node: self.node, is_down: self.is_down }
+    }
 }
 
 /// The inputs of a Maglev table. Equal inputs produce equal tables.
@@ -86,24 +94,12 @@ impl TableSpec {
         entries: &[Entry],
         known: Option<&Arc<[Backend]>>,
     ) -> Self {
-        let backend = |it: &Entry| (it.address, it.port, it.weight);
-        let says = |known: &&Arc<[Backend]>| {
-            let backends = known.iter().map(|it| (it.address, it.port, it.weight));
-            backends.eq(entries.iter().map(backend))
+        let backends = match known {
+            Some(known) if has_same_backends(known, entries) => Arc::clone(known),
+            _ => entries.iter().copied().map(Entry::to_backend).collect(),
         };
-        let make = || {
-            let backends = entries.iter().map(backend);
-            backends.map(|(address, port, weight)| Backend { address, port, weight, node: None })
-        };
-        let place =
-            |it: &Entry| SlotTarget { backend: it.backend, node: it.node, is_down: it.is_down };
-        Self {
-            size,
-            seed,
-            ignores_ports: false,
-            backends: known.filter(says).map_or_else(|| make().collect(), Arc::clone),
-            places: entries.iter().map(place).collect(),
-        }
+        let places = entries.iter().map(Entry::target).collect();
+        Self { size, seed, ignores_ports: false, backends, places }
     }
 
     /// The backends, in any order.
@@ -142,14 +138,9 @@ impl TableSpec {
         let entries: Vec<Entry> = self.entries().take(MAX_MEMBERS).collect();
         let mut candidates = Vec::with_capacity(entries.len());
         for (tag, &Entry { address, port, weight, .. }) in (0..).zip(&entries) {
-            candidates.push(Candidate::new(
-                address.into(),
-                if self.ignores_ports { 0 } else { port },
-                weight,
-                tag,
-                self.seed,
-                self.size,
-            ));
+            let port = if self.ignores_ports { 0 } else { port };
+            let candidate = Candidate::new(address.into(), port, weight, tag, self.seed, self.size);
+            candidates.push(candidate);
         }
 
         let mut indices = vec![0; self.size.slots() as usize];
@@ -193,6 +184,12 @@ impl TableSpec {
     }
 }
 
+fn has_same_backends(backends: &[Backend], entries: &[Entry]) -> bool {
+    let known = backends.iter().map(|backend| (backend.address, backend.port, backend.weight));
+    let wanted = entries.iter().map(|entry| (entry.address, entry.port, entry.weight));
+    known.eq(wanted)
+}
+
 /// The `value` of each slot's backend, or `empty`.
 fn per_slot<T: Copy>(
     members: &[Entry],
@@ -213,8 +210,9 @@ impl Table {
             locals: locals.len() as u32,
             histories: !pasts.is_empty(),
         };
-        let mut lines =
-            vec![Line { slots: [Slot::NONE; SLOTS_PER_LINE as usize] }; geometry.lines() as usize];
+
+        let empty = Line { slots: [Slot::NONE; SLOTS_PER_LINE as usize] };
+        let mut lines = vec![empty; geometry.lines() as usize];
         geometry.write(&mut lines, slots, locals, pasts, changed);
         lines
     }

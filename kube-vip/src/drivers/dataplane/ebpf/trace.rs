@@ -27,13 +27,19 @@ pub(super) fn forward(programs: &mut Ebpf) {
     if !is_enabled() {
         return;
     }
-    match EbpfLogger::init(programs) {
-        Ok(mut logger) => drop(thread::spawn(move || {
-            loop {
-                logger.flush();
-                thread::sleep(FLUSH_INTERVAL);
-            }
-        })),
-        Err(error) => warn!(%error, "failed to read the eBPF trace"),
-    }
+
+    let mut logger = match EbpfLogger::init(programs) {
+        Ok(logger) => logger,
+        Err(error) => {
+            warn!(%error, "failed to read the eBPF trace");
+            return;
+        }
+    };
+
+    thread::spawn(move || {
+        loop {
+            logger.flush();
+            thread::sleep(FLUSH_INTERVAL);
+        }
+    });
 }

@@ -2,7 +2,6 @@
 //! that a successor runs on this host, and the data plane yields to it without waiting for timeouts.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::Path;
 
 use crate::config::is_network;
@@ -12,24 +11,42 @@ use crate::view::Link;
 
 /// `links` must have been read after the agent removed its addresses.
 pub(crate) fn is_vacated(desired: &DataPlane, links: &BTreeMap<String, Link>) -> bool {
+    if desired.vips.values().any(|vip| vip.grant.is_some()) {
+        return false;
+    }
+
     let has_strict_arp = desired.uplinks.keys().all(|name| has_strict_arp(name));
     let uplinks = desired.uplinks.keys().filter_map(|name| links.get(name));
     let networks: Vec<_> =
-        uplinks.flat_map(|link| &link.addresses).filter(|it| is_network(it)).collect();
-    // kube-proxy in IPVS mode puts every Service's address on a dummy interface of every node.
-    let is_answered = |interface: &String, address: IpAddr| {
-        let vip = desired.vips.get(&address).filter(|vip| !vip.host_address);
-        vip.is_some_and(|vip| !vip.routed || networks.iter().any(|it| it.contains(&address)))
-            && (desired.uplinks.contains_key(interface) || address.is_ipv4() && !has_strict_arp)
-    };
-    let answers = |(name, link): (&String, &Link)| {
-        link.addresses.iter().any(|address| is_answered(name, address.addr()))
-    };
-    desired.vips.values().all(|vip| vip.grant.is_none()) && !links.iter().any(answers)
+        uplinks.flat_map(|link| &link.addresses).filter(|address| is_network(address)).collect();
+
+    for (name, link) in links {
+        for assigned in &link.addresses {
+            let address = assigned.addr();
+            let Some(vip) = desired.vips.get(&address) else { continue };
+            if vip.host_address {
+                continue;
+            }
+
+            let is_on_link =
+                !vip.routed || networks.iter().any(|network| network.contains(&address));
+            // kube-proxy in IPVS mode puts every Service's address on a dummy interface of every node.
+            let is_answered =
+                desired.uplinks.contains_key(name) || (address.is_ipv4() && !has_strict_arp);
+            if is_on_link && is_answered {
+                return false;
+            }
+        }
+    }
+    true
 }
 
 /// Whether the kernel answers ARP on an interface only for that interface's addresses.
 fn has_strict_arp(interface: &str) -> bool {
-    let value = |name| read(&Path::new(IPV4).join(name).join("arp_ignore"))?.parse::<u8>().ok();
-    matches!(value("all").max(value(interface)), Some(1 | 2))
+    matches!(arp_ignore("all").max(arp_ignore(interface)), Some(1 | 2))
+}
+
+fn arp_ignore(interface: &str) -> Option<u8> {
+    let path = Path::new(IPV4).join(interface).join("arp_ignore");
+    read(&path)?.parse().ok()
 }

@@ -51,7 +51,10 @@ pub(super) fn reuse(programs: &mut Ebpf, hook: Hook, variant: Variant, maps: &Pa
     for name in [ingress, EGRESS] {
         let Some(program) = programs.program_mut(name) else { continue };
         match open(name, &directory.join(name)) {
-            Ok(pinned) => _ = originals.insert(name, std::mem::replace(program, pinned)),
+            Ok(pinned) => {
+                let original = std::mem::replace(program, pinned);
+                originals.insert(name, original);
+            }
             Err(error) => debug!(%error, program = name, "found no verified program to reuse"),
         }
     }

@@ -8,12 +8,13 @@
 //! The chain is pinned, so it works without running agents. A departing instance hands its position to its successor.
 //! Changes require the lock on the instances' parent directory.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use nix::net::if_::if_nameindex;
+use nix::net::if_::{Interface, if_nameindex};
 
 use super::pins::{self, Pins};
 use super::sys::{self, SysError};
@@ -31,6 +32,12 @@ pub(crate) enum ChainError {
     Pins { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Sys(#[from] SysError),
+}
+
+impl ChainError {
+    fn pins(path: &Path, source: io::Error) -> Self {
+        Self::Pins { path: path.to_owned(), source }
+    }
 }
 
 /// An instance's position on an interface: attached by its own link, or chained behind another instance.
@@ -73,39 +80,83 @@ impl Member {
 
     /// The links that attach its program to an interface; there is one at most.
     fn links(&self, ifindex: u32) -> impl Iterator<Item = PathBuf> {
-        let link = move |hook| self.place.join(format!("{hook}-{ifindex}"));
-        pins::XDP_HOOKS.map(link).into_iter().filter(|link| link.exists())
+        link_paths(&self.place, ifindex).filter(|link| link.exists())
     }
+
+    /// The pin name of the link that attaches its program to an interface, unless that is detached.
+    fn attached_hook(&self, ifindex: u32) -> Option<&'static str> {
+        pins::XDP_HOOKS.into_iter().find(|hook| {
+            let link = link_path(&self.place, hook, ifindex);
+            link.exists() && !pins::is_detached(&link)
+        })
+    }
+
+    /// The member that runs after this one on an interface.
+    fn successor<'a>(&self, members: &'a [Self], ifindex: u32) -> Option<&'a Self> {
+        let id = self.next_program(ifindex)?;
+        members.iter().find(|member| member.id == id)
+    }
+
+    /// Whether `other` runs right after this one on an interface.
+    fn precedes(&self, other: &Self, ifindex: u32) -> bool {
+        self.next_program(ifindex) == Some(other.id)
+    }
+
+    /// The last member of the chain that goes on from this one, and ends before `except`.
+    fn last_in_chain<'a>(&'a self, members: &'a [Self], ifindex: u32, except: &Self) -> &'a Self {
+        let mut last = self;
+        // Bound the walk, in case the chain has a cycle.
+        for _ in members {
+            match last.successor(members, ifindex) {
+                Some(next) if next.id != except.id => last = next,
+                _ => break,
+            }
+        }
+        last
+    }
+}
+
+fn link_path(directory: &Path, hook: &str, ifindex: u32) -> PathBuf {
+    directory.join(format!("{hook}-{ifindex}"))
+}
+
+/// Where an instance would pin its XDP link of an interface, for each mode.
+fn link_paths(directory: &Path, ifindex: u32) -> impl Iterator<Item = PathBuf> {
+    pins::XDP_HOOKS.into_iter().map(move |hook| link_path(directory, hook, ifindex))
+}
+
+fn remove_link(link: &Path) -> Result<(), ChainError> {
+    fs::remove_file(link).map_err(|error| ChainError::pins(link, error))
 }
 
 /// All instances with a pinned XDP program.
 fn members() -> Vec<Member> {
-    let all = Pins::instance_dirs().into_iter().flat_map(|instance| pins::entries(&instance));
-    all.filter_map(|directory| Member::at(&directory)).collect()
+    Pins::map_dirs().filter_map(|directory| Member::at(&directory)).collect()
 }
 
 /// Locks all chains until the returned file is dropped.
 fn lock() -> Result<File, ChainError> {
     let path = Pins::all();
-    let lock = File::open(&path).and_then(|directory| {
-        directory.lock()?;
-        Ok(directory)
-    });
-    lock.map_err(|source| ChainError::Pins { path, source })
+    let directory = File::open(&path).map_err(|error| ChainError::pins(&path, error))?;
+    directory.lock().map_err(|error| ChainError::pins(&path, error))?;
+    Ok(directory)
 }
 
 /// The interface and, for a bond, its members, on which the XDP program actually runs.
 fn receivers(ifindex: u32) -> Vec<u32> {
-    let all = if_nameindex();
-    let all: Vec<_> = all.iter().flatten().collect();
-    let name = all.iter().find(|it| it.index() == ifindex).and_then(|it| it.name().to_str().ok());
-    let bond = name.map(|name| format!("/sys/class/net/{name}/bonding/slaves"));
-    let members = bond.and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
-    let member = |it: &&&nix::net::if_::Interface| {
-        members.split_whitespace().any(|name| it.name().to_str() == Ok(name))
-    };
-    let members = all.iter().filter(member).map(|it| it.index());
-    [ifindex].into_iter().chain(members).collect()
+    let mut receivers = vec![ifindex];
+    let Ok(interfaces) = if_nameindex() else { return receivers };
+    let own = interfaces.iter().find(|interface| interface.index() == ifindex);
+    let Some(name) = own.and_then(|own| own.name().to_str().ok()) else { return receivers };
+
+    let path = format!("/sys/class/net/{name}/bonding/slaves");
+    let ports = fs::read_to_string(path).unwrap_or_default();
+    for interface in &interfaces {
+        if ports.split_whitespace().any(|port| interface.name().to_str() == Ok(port)) {
+            receivers.push(interface.index());
+        }
+    }
+    receivers
 }
 
 impl ChainPosition {
@@ -114,47 +165,39 @@ impl ChainPosition {
     pub(crate) fn take(&self) -> Result<Option<&'static str>, ChainError> {
         let _lock = lock()?;
         let members = members();
-        let Some(own) = members.iter().find(|it| it.place == self.place) else { return Ok(None) };
-        let hook = |it: &Member| {
-            let pinned = |hook: &&str| {
-                let link = it.place.join(format!("{hook}-{}", self.ifindex));
-                link.exists() && !pins::is_detached(&link)
-            };
-            pins::XDP_HOOKS.into_iter().find(pinned)
-        };
-        let others = || members.iter().filter(|it| it.id != own.id);
-        let Some((first, hook)) = others().find_map(|it| Some((it, hook(it)?))) else {
-            return Ok(None);
-        };
+        let Some(own) = self.member(&members) else { return Ok(None) };
+
+        let others = members.iter().filter(|member| member.id != own.id);
+        let first =
+            others.clone().find_map(|member| Some((member, member.attached_hook(self.ifindex)?)));
+        let Some((first, hook)) = first else { return Ok(None) };
+
         for ifindex in receivers(self.ifindex) {
-            if others().any(|it| it.next_program(ifindex) == Some(own.id)) {
-                continue;
+            let is_chained = others.clone().any(|member| member.precedes(own, ifindex));
+            if !is_chained {
+                let last = first.last_in_chain(&members, ifindex, own);
+                last.put(ifindex, Some(own.program.as_fd()))?;
             }
-            let mut last = first;
-            // Bound the walk, in case the chain has a cycle.
-            for _ in &members {
-                let next = last.next_program(ifindex);
-                let Some(next) = others().find(|it| Some(it.id) == next) else { break };
-                last = next;
-            }
-            last.put(ifindex, Some(own.program.as_fd()))?;
         }
         Ok(Some(hook))
+    }
+
+    fn member<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
+        members.iter().find(|member| member.place == self.place)
     }
 
     /// Whether frames reach the instance's program, through the chain or through an inherited link.
     pub(crate) fn is_held(&self) -> bool {
         // Another instance may be midway through leaving the chain.
         let Ok(_lock) = lock() else { return false };
-        let link = |hook| self.place.join(format!("{hook}-{}", self.ifindex));
-        if let Some(link) = pins::XDP_HOOKS.map(link).iter().find(|link| link.exists()) {
-            return !pins::is_detached(link);
+        if let Some(link) = link_paths(&self.place, self.ifindex).find(|link| link.exists()) {
+            return !pins::is_detached(&link);
         }
+
         let members = members();
-        let own = members.iter().find(|it| it.place == self.place).map(|it| it.id);
-        let behind =
-            |ifindex| members.iter().any(|it| own.is_some() && it.next_program(ifindex) == own);
-        receivers(self.ifindex).into_iter().all(behind)
+        let Some(own) = self.member(&members) else { return false };
+        let is_chained = |ifindex| members.iter().any(|member| member.precedes(own, ifindex));
+        receivers(self.ifindex).into_iter().all(is_chained)
     }
 
     /// Leaves the chain, and hands the position to the next instance, if any.
@@ -164,37 +207,31 @@ impl ChainPosition {
     }
 
     fn leave_among(&self, members: &[Member]) -> Result<(), ChainError> {
-        let failed = |path: &Path| {
-            let path = path.to_owned();
-            move |source| ChainError::Pins { path, source }
-        };
-        let Some(own) = members.iter().find(|it| it.place == self.place) else {
+        let Some(own) = self.member(members) else {
             // Without a pinned program, the instance has no successor.
-            for hook in pins::XDP_HOOKS {
-                let link = self.place.join(format!("{hook}-{}", self.ifindex));
-                if link.exists() {
-                    fs::remove_file(&link).map_err(failed(&link))?;
-                }
+            for link in link_paths(&self.place, self.ifindex).filter(|link| link.exists()) {
+                remove_link(&link)?;
             }
             return Ok(());
         };
-        let behind = |ifindex| {
-            let next = own.next_program(ifindex);
-            members.iter().find(|it| Some(it.id) == next)
-        };
+
         for link in own.links(self.ifindex) {
-            match (behind(self.ifindex), link.file_name()) {
-                (Some(heir), Some(name)) if !pins::is_detached(&link) => {
-                    sys::update_link(&link, heir.program.as_fd())?;
-                    fs::rename(&link, heir.place.join(name)).map_err(failed(&link))?;
-                }
-                _ => fs::remove_file(&link).map_err(failed(&link))?,
+            if let Some(heir) = own.successor(members, self.ifindex)
+                && let Some(name) = link.file_name()
+                && !pins::is_detached(&link)
+            {
+                sys::update_link(&link, heir.program.as_fd())?;
+                fs::rename(&link, heir.place.join(name))
+                    .map_err(|error| ChainError::pins(&link, error))?;
+            } else {
+                remove_link(&link)?;
             }
         }
+
         for ifindex in receivers(self.ifindex) {
-            let heir = behind(ifindex).map(|it| it.program.as_fd());
-            for before in members.iter().filter(|it| it.next_program(ifindex) == Some(own.id)) {
-                before.put(ifindex, heir)?;
+            let heir = own.successor(members, ifindex).map(|heir| heir.program.as_fd());
+            for predecessor in members.iter().filter(|member| member.precedes(own, ifindex)) {
+                predecessor.put(ifindex, heir)?;
             }
             own.put(ifindex, None)?;
         }
@@ -210,6 +247,7 @@ impl ChainPosition {
 pub(crate) fn leave_all(directory: &Path, stays: impl Fn(u32) -> bool) -> Result<(), ChainError> {
     let _lock = lock()?;
     let members = members();
+
     let mut result = Ok(());
     for ifindex in known_interfaces(directory).into_iter().filter(|ifindex| !stays(*ifindex)) {
         let position = ChainPosition { place: directory.to_owned(), ifindex };
@@ -224,10 +262,15 @@ pub(crate) fn unpin_program(directory: &Path) {
 }
 
 /// The indices of all existing interfaces, and of those with a pinned link.
-fn known_interfaces(directory: &Path) -> std::collections::BTreeSet<u32> {
-    let links = pins::XDP_HOOKS.into_iter().flat_map(|hook| pins::numbers(directory, hook));
-    let there = if_nameindex();
-    links.chain(there.iter().flatten().map(nix::net::if_::Interface::index)).collect()
+fn known_interfaces(directory: &Path) -> BTreeSet<u32> {
+    let mut indices = BTreeSet::new();
+    if let Ok(interfaces) = if_nameindex() {
+        indices.extend(interfaces.iter().map(Interface::index));
+    }
+    for hook in pins::XDP_HOOKS {
+        indices.extend(pins::numbers::<u32>(directory, hook));
+    }
+    indices
 }
 
 /// Substitutes `program` in all chains for the instance's old programs, which are pinned in `left`. Then pins it in
@@ -239,29 +282,32 @@ pub(crate) fn replace_predecessor(
 ) -> Result<(), ChainError> {
     let _lock = lock()?;
     let members = members();
-    let next = directory.join(NEXT);
-    let failed = |path: &Path| {
-        let path = path.to_owned();
-        move |source| ChainError::Pins { path, source }
-    };
-    let own = sys::open_pinned(&next).map_err(failed(&next))?;
-    for old in members.iter().filter(|it| left.contains(&it.place)) {
+    let path = directory.join(NEXT);
+    let next = sys::open_pinned(&path).map_err(|error| ChainError::pins(&path, error))?;
+
+    for old in members.iter().filter(|member| left.contains(&member.place)) {
         for ifindex in known_interfaces(directory) {
-            let behind = old.next_program(ifindex);
             if old.place != directory
-                && let Some(behind) = members.iter().find(|it| Some(it.id) == behind)
+                && let Some(successor) = old.successor(&members, ifindex)
             {
-                let behind = sys::fd_number(behind.program.as_fd());
-                sys::update(own.as_fd(), NEXT, &ifindex, &behind)?;
+                let fd = sys::fd_number(successor.program.as_fd());
+                sys::update(next.as_fd(), NEXT, &ifindex, &fd)?;
             }
-            for before in members.iter().filter(|it| it.next_program(ifindex) == Some(old.id)) {
-                before.put(ifindex, Some(program))?;
+            for member in members.iter().filter(|member| member.precedes(old, ifindex)) {
+                member.put(ifindex, Some(program))?;
             }
         }
     }
-    // Rename over the old pin, so that one always exists.
-    let new = directory.join(format!("{PROGRAM}new"));
-    let _ = fs::remove_file(&new);
-    sys::pin(&new, program).map_err(failed(&new))?;
-    fs::rename(&new, directory.join(PROGRAM)).map_err(failed(&new))
+
+    pin_program(directory, program)
+}
+
+/// Renames over the old pin, so that one always exists.
+fn pin_program(directory: &Path, program: BorrowedFd<'_>) -> Result<(), ChainError> {
+    let staging = directory.join(format!("{PROGRAM}new"));
+    let error = |error| ChainError::pins(&staging, error);
+
+    let _ = fs::remove_file(&staging);
+    sys::pin(&staging, program).map_err(error)?;
+    fs::rename(&staging, directory.join(PROGRAM)).map_err(error)
 }

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use crate::features::send_if_changed;
 use crate::sources::neighbours::{self, Hops};
 use crate::view::{EgressPod, Hop, Mac};
 
@@ -42,20 +43,26 @@ impl Macs {
 
     /// Fills in the confirmed MAC addresses.
     pub(super) fn update(&mut self, pods: &mut [EgressPod]) {
-        let Some(hops) = self.hops.as_ref().map(|it| it.borrow().clone()) else { return };
-        let (old, mut wanted) = (std::mem::take(&mut self.entries), BTreeSet::new());
+        let Some(hops) = &self.hops else { return };
+        let hops = hops.borrow().clone();
+        let old = std::mem::take(&mut self.entries);
+
+        let mut wanted = BTreeSet::new();
         for EgressPod { sandbox, addresses, .. } in pods {
             for (address, link) in addresses {
                 let key = (sandbox.clone(), *address);
                 let entry = advance(old.get(&key).copied(), hops.get(address));
-                match entry {
-                    Some(Entry::Final(found)) => *link = found,
-                    _ => wanted.extend([*address]),
+                if let Some(Entry::Final(found)) = entry {
+                    *link = found;
+                } else {
+                    wanted.insert(*address);
                 }
-                self.entries.extend(entry.map(|it| (key, it)));
+                if let Some(entry) = entry {
+                    self.entries.insert(key, entry);
+                }
             }
         }
-        self.wanted.send_if_modified(|old| std::mem::replace(old, wanted) != *old);
+        send_if_changed(&self.wanted, wanted);
     }
 
     /// Waits until [`update`](Self::update) may learn more.
@@ -68,21 +75,24 @@ impl Macs {
 }
 
 fn advance(entry: Option<Entry>, hop: Option<&Hop>) -> Option<Entry> {
-    match (entry, hop) {
-        (Some(Entry::Final(_)), _) => entry,
-        (Some(Entry::Seen(link, since)), Some(&Hop::Neighbour { mac, interface }))
-            if link == (mac, interface) =>
-        {
+    if let Some(Entry::Final(_)) = entry {
+        return entry;
+    }
+
+    let link = match hop {
+        Some(&Hop::Neighbour { mac, interface }) => (mac, interface),
+        Some(Hop::Routed { .. }) => return Some(Entry::Final(None)),
+        _ => return None,
+    };
+
+    match entry {
+        Some(Entry::Seen(seen, since)) if seen == link => {
             if since.elapsed() < CONFIRMATION {
                 entry
             } else {
                 Some(Entry::Final(Some(link)))
             }
         }
-        (_, Some(&Hop::Neighbour { mac, interface })) => {
-            Some(Entry::Seen((mac, interface), Instant::now()))
-        }
-        (_, Some(Hop::Routed { .. })) => Some(Entry::Final(None)),
-        _ => None,
+        _ => Some(Entry::Seen(link, Instant::now())),
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use self::macs::Macs;
 use crate::config::Egress;
+use crate::features::send_if_changed;
 use crate::view::EgressPods;
 
 /// The shortest and longest time between two lists, where Pods cannot be watched. A Pod that was never ready can end
@@ -37,7 +38,8 @@ pub fn follow(
     api: NodePods,
     requests: watch::Receiver<Arc<Egress>>,
 ) -> watch::Receiver<Arc<EgressPods>> {
-    follow_strictly(api, requests, watch::channel(false).1)
+    let (_, is_strict) = watch::channel(false);
+    follow_strictly(api, requests, is_strict)
 }
 
 /// While `is_strict`, the result also has the Pods that no Service selects.
@@ -48,9 +50,9 @@ pub(super) fn follow_strictly(
 ) -> watch::Receiver<Arc<EgressPods>> {
     let (sender, receiver) = watch::channel(Arc::default());
     tokio::spawn(async move {
-        while requests.wait_for(|it| !it.services.is_empty()).await.is_ok() {
-            let (state, (listed, updates)) =
-                (api.saved().clone(), watch::channel(EgressPods::default()));
+        while requests.wait_for(|egress| !egress.services.is_empty()).await.is_ok() {
+            let state = api.saved().clone();
+            let (listed, updates) = watch::channel(EgressPods::default());
             tokio::select! {
                 () = Follower::default().run(&mut api, &mut requests, &mut is_strict, &listed) => {}
                 () = saved::publish(&state, updates, &sender) => {}
@@ -82,8 +84,10 @@ impl Follower {
         is_strict: &mut watch::Receiver<bool>,
         sender: &watch::Sender<EgressPods>,
     ) {
-        let (mut macs, mut listed_at, mut list_at) =
-            (Macs::start().await, Instant::now(), Instant::now());
+        let mut macs = Macs::start().await;
+        let mut listed_at = Instant::now();
+        let mut list_at = listed_at;
+
         loop {
             let egress = Arc::clone(&requests.borrow_and_update());
             if egress.services.is_empty() {
@@ -93,6 +97,7 @@ impl Follower {
                 self.services = egress.services.keys().cloned().collect();
                 self.slice_watch = Some(api.endpoints(self.services.clone()));
             }
+
             let lists_all = *is_strict.borrow_and_update();
             let interval = if lists_all { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
             list_at = list_at.min(listed_at + interval);
@@ -101,19 +106,10 @@ impl Follower {
                 listed_at = Instant::now();
                 list_at = listed_at + if self.error.is_some() { RETRY } else { interval };
             }
-            let mut pods = self
-                .pods
-                .as_ref()
-                .zip(self.slices.as_ref())
-                .map(|(pods, slices)| selection::select(&egress, pods, slices, lists_all));
-            macs.update(pods.as_deref_mut().unwrap_or_default());
-            let new = EgressPods {
-                pods,
-                networks: self.networks.clone().unwrap_or_default(),
-                error: self.error.clone(),
-            };
-            sender.send_if_modified(|old| std::mem::replace(old, new) != *old);
-            let has_pods = sender.borrow().pods.as_ref().is_none_or(|it| !it.is_empty());
+
+            send_if_changed(sender, self.select(&egress, lists_all, &mut macs));
+
+            let has_pods = sender.borrow().pods.as_ref().is_none_or(|pods| !pods.is_empty());
             let polls =
                 self.pod_watch.is_none() && (has_pods || list_at < listed_at + MAX_LIST_INTERVAL);
             tokio::select! {
@@ -130,11 +126,23 @@ impl Follower {
         }
     }
 
+    fn select(&self, egress: &Egress, lists_all: bool, macs: &mut Macs) -> EgressPods {
+        let mut pods = match (&self.pods, &self.slices) {
+            (Some(pods), Some(slices)) => Some(selection::select(egress, pods, slices, lists_all)),
+            _ => None,
+        };
+        macs.update(pods.as_deref_mut().unwrap_or_default());
+
+        let networks = self.networks.clone().unwrap_or_default();
+        EgressPods { pods, networks, error: self.error.clone() }
+    }
+
     async fn list(&mut self, api: &mut NodePods) -> Result<(), String> {
         let pods = api.list().await?;
         if self.networks.is_none() {
             let networks = api.cluster_networks().await?;
-            (self.pod_watch, self.networks) = (api.watch().await?, Some(networks));
+            self.pod_watch = api.watch().await?;
+            self.networks = Some(networks);
         }
         self.pods = Some(pods);
         Ok(())

@@ -13,6 +13,7 @@ use kube_vip_kubernetes::services::Name;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::features::send_if_changed;
 use crate::view::{EgressPod, EgressPods, Mac};
 
 #[derive(Clone, PartialEq, Deserialize, Serialize)]
@@ -36,6 +37,7 @@ pub(super) async fn publish(
 ) {
     let part = Part::<SavedPods>::optional(state, "egress-pods");
     let mut restored = part.subscribe();
+
     loop {
         let mut new = listed.borrow_and_update().clone();
         if let Some(pods) = &new.pods {
@@ -45,7 +47,8 @@ pub(super) async fn publish(
             new.pods = Some(pods.into_iter().map(SavedPod::into_pod).collect());
             new.networks = networks;
         }
-        sender.send_if_modified(|old| std::mem::replace(old, Arc::new(new)) != *old);
+        send_if_changed(sender, Arc::new(new));
+
         tokio::select! {
             result = listed.changed() => if result.is_err() { return },
             Ok(()) = restored.changed() => {}
@@ -56,7 +59,8 @@ pub(super) async fn publish(
 impl From<EgressPod> for SavedPod {
     fn from(EgressPod { sandbox, services, addresses }: EgressPod) -> Self {
         let addresses = addresses.into_iter();
-        let addresses = addresses.map(|(ip, link)| (ip, link.map(|(mac, index)| (mac.0, index))));
+        let addresses =
+            addresses.map(|(ip, link)| (ip, link.map(|(Mac(mac), index)| (mac, index))));
         Self { sandbox, services, addresses: addresses.collect() }
     }
 }

@@ -17,19 +17,27 @@ pub(super) fn select(
 ) -> Vec<EgressPod> {
     let mut by_age: Vec<_> = egress.services.iter().collect();
     by_age.sort_by_key(|(_, service)| &service.created);
-    let member = |(name, pod): (&Name, &Pod)| {
-        let matching = by_age
-            .iter()
-            .filter(|it| it.0.namespace == name.namespace && selects(it.0, it.1, pod, slices));
-        let services: Vec<Name> = matching.map(|it| it.0.clone()).collect();
-        let addresses = pod.addresses.iter().filter(|it| owns(pod, it, pods)).map(|it| (*it, None));
-        (lists_all || !services.is_empty()).then(|| EgressPod {
+
+    let mut selected = Vec::new();
+    for (pod_name, pod) in pods {
+        let mut services = Vec::new();
+        for &(name, service) in &by_age {
+            if name.namespace == pod_name.namespace && selects(name, service, pod, slices) {
+                services.push(name.clone());
+            }
+        }
+        if services.is_empty() && !lists_all {
+            continue;
+        }
+
+        let owned = pod.addresses.iter().filter(|address| owns(pod, address, pods));
+        selected.push(EgressPod {
             sandbox: (pod.uid.clone(), pod.restarts),
             services,
-            addresses: addresses.collect(),
-        })
-    };
-    pods.iter().filter_map(member).collect()
+            addresses: owned.map(|address| (*address, None)).collect(),
+        });
+    }
+    selected
 }
 
 fn selects(
@@ -39,9 +47,9 @@ fn selects(
     slices: &BTreeMap<Name, Endpoints>,
 ) -> bool {
     if service.selector.is_empty() {
-        return slices.values().any(|it| {
-            it.service == *name
-                && pod.addresses.iter().any(|address| it.addresses.contains(address))
+        return slices.values().any(|slice| {
+            slice.service == *name
+                && pod.addresses.iter().any(|address| slice.addresses.contains(address))
         });
     }
     service.selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
@@ -49,6 +57,7 @@ fn selects(
 
 /// If two Pods report one address, one status is stale. Only termination shows which.
 fn owns(pod: &Pod, address: &IpAddr, pods: &Pods) -> bool {
-    let mut rivals = pods.values().filter(|it| it.uid != pod.uid && it.addresses.contains(address));
-    rivals.all(|it| it.is_terminating && !pod.is_terminating)
+    let mut rivals =
+        pods.values().filter(|other| other.uid != pod.uid && other.addresses.contains(address));
+    rivals.all(|rival| rival.is_terminating && !pod.is_terminating)
 }

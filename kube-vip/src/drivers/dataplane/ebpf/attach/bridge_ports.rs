@@ -6,10 +6,10 @@ use std::path::Path;
 use anyhow::Result;
 use tracing::warn;
 
+use super::Target;
 use super::tc::TcLink;
-use super::{Order, Target};
 use crate::drivers::dataplane::ebpf::interfaces::AttachContext;
-use crate::drivers::dataplane::ebpf::object::Direction;
+use crate::drivers::dataplane::ebpf::object::{Direction, Object};
 use crate::drivers::dataplane::ebpf::pins::interface_name;
 use crate::plan::DataPlane;
 
@@ -20,15 +20,21 @@ pub(crate) struct BridgePorts(BTreeMap<u32, Result<TcLink, String>>);
 impl BridgePorts {
     /// The planned ports whose bridge passes frames to netfilter.
     pub(crate) fn wanted(desired: &DataPlane) -> BTreeSet<u32> {
-        let with_ports = desired.uplinks.iter().filter(|(_, uplink)| !uplink.ports.is_empty());
-        let bridges = with_ports.filter(|(name, _)| calls_netfilter(name));
-        bridges.flat_map(|(_, uplink)| &uplink.ports).copied().collect()
+        let mut ports = BTreeSet::new();
+        for (name, uplink) in &desired.uplinks {
+            if !uplink.ports.is_empty() && calls_netfilter(name) {
+                ports.extend(&uplink.ports);
+            }
+        }
+        ports
     }
 
     /// Detaches from all other ports.
     pub(crate) fn retain(&mut self, wanted: &BTreeSet<u32>) {
         for (ifindex, link) in self.0.extract_if(.., |index, _| !wanted.contains(index)) {
-            if let Ok(Err(error)) = link.map(TcLink::detach) {
+            if let Ok(link) = link
+                && let Err(error) = link.detach()
+            {
                 warn!(ifindex, %error, "failed to detach from a bridge port");
             }
         }
@@ -45,18 +51,19 @@ impl BridgePorts {
             if !is_audit && self.0.contains_key(&ifindex) {
                 continue;
             }
+
             let Some(name) = &interface_name(ifindex) else { continue };
             let target = Target { pins: context.pins, tag: context.tag, name, ifindex };
-            if matches!(self.0.get(&ifindex), Some(Ok(link)) if link.order(&target) != Order::Detached)
+            if let Some(Ok(link)) = self.0.get(&ifindex)
+                && !link.is_detached(&target)
             {
                 continue;
             }
+
             // Dropping a clsact link later would remove its replacement.
             self.0.remove(&ifindex);
-            let program = context.object.bridge_port().map_err(anyhow::Error::from);
-            let link =
-                program.and_then(|it| TcLink::attach_program(it, &target, Direction::Ingress));
-            let link = link.map_err(|error| {
+
+            let link = attach_port(context.object, &target).map_err(|error| {
                 format!(
                     "failed to attach to the bridge port {name}, so netfilter sees its packets \
                      before the balancer: {error:#}; bpftool net show dev {name}"
@@ -79,9 +86,20 @@ impl BridgePorts {
 
     /// The ports to which this instance added a clsact qdisc.
     pub(crate) fn qdiscs(&self) -> BTreeSet<u32> {
-        let added = self.0.iter().filter(|(_, link)| link.as_ref().is_ok_and(|it| it.added_qdisc));
-        added.map(|(ifindex, _)| *ifindex).collect()
+        let mut ports = BTreeSet::new();
+        for (ifindex, link) in &self.0 {
+            if let Ok(link) = link
+                && link.added_qdisc
+            {
+                ports.insert(*ifindex);
+            }
+        }
+        ports
     }
+}
+
+fn attach_port(object: &mut Object, target: &Target<'_>) -> Result<TcLink> {
+    TcLink::attach_program(object.bridge_port()?, target, Direction::Ingress)
 }
 
 pub(crate) fn is_bridge_port(name: &str) -> bool {
@@ -90,10 +108,14 @@ pub(crate) fn is_bridge_port(name: &str) -> bool {
 
 /// The sysctl or the bridge's own option enables it (`net/bridge/br_netfilter_hooks.c`, `br_nf_pre_routing`).
 fn calls_netfilter(bridge: &str) -> bool {
-    let is_on = |path: String| Some(std::fs::read_to_string(path).ok()?.trim() != "0");
     ["iptables", "ip6tables"].iter().any(|family| {
-        let option = is_on(format!("/sys/class/net/{bridge}/bridge/nf_call_{family}"));
-        let sysctl = is_on(format!("/proc/sys/net/bridge/bridge-nf-call-{family}"));
+        let option = read_switch(&format!("/sys/class/net/{bridge}/bridge/nf_call_{family}"));
+        let sysctl = read_switch(&format!("/proc/sys/net/bridge/bridge-nf-call-{family}"));
         option.zip(sysctl).is_some_and(|(option, sysctl)| option || sysctl)
     })
+}
+
+fn read_switch(path: &str) -> Option<bool> {
+    let text = std::fs::read_to_string(path).ok()?;
+    Some(text.trim() != "0")
 }

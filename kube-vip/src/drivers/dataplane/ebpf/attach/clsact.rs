@@ -39,13 +39,14 @@ impl Filters {
     }
 
     fn own(&self) -> impl Iterator<Item = &Filter> {
-        self.all.iter().filter(|it| it.is_kube_vip && [self.tag, !self.tag].contains(&it.handle))
+        let handles = [self.tag, !self.tag];
+        self.all.iter().filter(move |filter| filter.is_kube_vip && handles.contains(&filter.handle))
     }
 
     pub(crate) fn order(&self) -> Order {
         let Some(own) = self.own().next() else { return Order::Detached };
-        let mut ahead = self.all.iter().take_while(|it| *it != own);
-        if ahead.all(|it| it.is_kube_vip) { Order::First } else { Order::Behind }
+        let mut ahead = self.all.iter().take_while(|filter| *filter != own);
+        if ahead.all(|filter| filter.is_kube_vip) { Order::First } else { Order::Behind }
     }
 
     /// Replaces the program of the instance's filter, or adds a filter. The qdisc must exist.
@@ -56,8 +57,11 @@ impl Filters {
         let Some(last) = self.own().last() else { return self.add(program, PRIORITY, self.tag) };
         let id = program.attach_to_link(self.link(last)?)?;
         let link = program.take_link(id)?;
+
         // Remove the duplicate that an agent leaves if it is killed while moving its filter.
-        self.own().filter(|it| *it != last).try_for_each(|it| self.link(it)?.detach())?;
+        for duplicate in self.own().filter(|filter| *filter != last) {
+            self.link(duplicate)?.detach()?;
+        }
         Ok(link)
     }
 
@@ -77,7 +81,9 @@ impl Filters {
 
     /// Removes the instance's filters, and returns whether there were any.
     pub(crate) fn remove(&self) -> Result<bool, ProgramError> {
-        self.own().try_for_each(|it| self.link(it)?.detach())?;
+        for filter in self.own() {
+            self.link(filter)?.detach()?;
+        }
         Ok(self.order() != Order::Detached)
     }
 
@@ -94,13 +100,13 @@ impl Filters {
     }
 
     fn link(&self, filter: &Filter) -> Result<SchedClassifierLink, ProgramError> {
-        let (direction, handle) = (self.direction.into(), filter.handle.into());
-        Ok(SchedClassifierLink::attached(
+        let link = SchedClassifierLink::attached(
             &self.interface,
-            direction,
+            self.direction.into(),
             filter.priority,
-            handle,
+            filter.handle.into(),
             None,
-        )?)
+        )?;
+        Ok(link)
     }
 }

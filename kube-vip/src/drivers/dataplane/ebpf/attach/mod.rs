@@ -7,7 +7,7 @@ mod xdp;
 
 use std::fs;
 use std::os::fd::BorrowedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
@@ -139,48 +139,70 @@ impl Attachment {
     /// Attaches what is missing, and moves the balancer to the hook that `self.uplink` asks for.
     pub(crate) fn attach(&mut self, object: &mut Object, target: &Target<'_>) {
         self.tried = Instant::now();
+
         // Egress first: peers forward connections here as soon as the balancer answers their probes.
         if self.tc_egress.is_none() {
-            let link = TcLink::attach(object, target, Direction::Egress);
-            self.egress_error = link
-                .as_ref()
-                .err()
-                .map(|error| format!("failed to attach the egress program: {error:#}"));
-            self.tc_egress = link.ok();
+            self.attach_egress(object, target);
         }
-        if self.role == Role::Uplink {
-            let losses = carrier_losses(target.name);
-            let uses_driver = self.ingress == Ingress::Native
-                || xdp::pinned_mode(target) == Some(Ingress::Native);
-            self.hook_reason = self
-                .attach_balancer(object, target)
-                .unwrap_or_else(|error| Some(format!("{error:#}")));
-            if (uses_driver || self.xdp.is_some()) && carrier_losses(target.name) != losses {
-                info!(
-                    interface = target.name,
-                    "the driver reset the link for XDP; this is not a link failure"
-                );
-                self.reset = Some(Instant::now());
-            }
-        } else {
-            let result = if is_side_device(&self.uplink) {
-                self.use_tc(object, target)
-            } else {
-                self.detach_tc(target)
-            };
-            self.hook_reason = result.err().map(|error| format!("{error:#}"));
+
+        match self.role {
+            Role::Uplink => self.attach_uplink(object, target),
+            Role::Replies => self.attach_reply_device(object, target),
         }
         self.restore_order(object, target);
+    }
+
+    fn attach_egress(&mut self, object: &mut Object, target: &Target<'_>) {
+        match TcLink::attach(object, target, Direction::Egress) {
+            Ok(link) => {
+                self.tc_egress = Some(link);
+                self.egress_error = None;
+            }
+            Err(error) => {
+                self.egress_error = Some(format!("failed to attach the egress program: {error:#}"));
+            }
+        }
+    }
+
+    fn attach_uplink(&mut self, object: &mut Object, target: &Target<'_>) {
+        let losses_before = carrier_losses(target.name);
+        let was_native =
+            self.ingress == Ingress::Native || xdp::pinned_mode(target) == Some(Ingress::Native);
+
+        self.hook_reason = match self.attach_balancer(object, target) {
+            Ok(reason) => reason,
+            Err(error) => Some(format!("{error:#}")),
+        };
+
+        let involves_xdp = was_native || self.xdp.is_some();
+        if involves_xdp && carrier_losses(target.name) != losses_before {
+            info!(
+                interface = target.name,
+                "the driver reset the link for XDP; this is not a link failure"
+            );
+            self.reset = Some(Instant::now());
+        }
+    }
+
+    fn attach_reply_device(&mut self, object: &mut Object, target: &Target<'_>) {
+        let result = if is_side_device(&self.uplink) {
+            self.use_tc(object, target)
+        } else {
+            self.detach_tc(target)
+        };
+        self.hook_reason = result.err().map(|error| format!("{error:#}"));
     }
 
     /// LRO merges segments irreversibly, so the result could not be forwarded. The kernel switches it off for its own
     /// forwarding too, and never on again (net/core/dev.c, `dev_disable_lro`).
     pub(crate) fn disable_lro(&mut self, name: &str) {
         const LRO: &str = "rx-lro";
+
         for interface in offloads::with_lower_devices(name) {
             if !offloads::is_on(&interface, LRO).unwrap_or(false) {
                 continue;
             }
+
             // Some drivers reset the link for this.
             self.reset = Some(Instant::now());
             match offloads::switch_off(&interface, LRO) {
@@ -199,28 +221,33 @@ impl Attachment {
         object: &mut Object,
         target: &Target<'_>,
     ) -> Result<Option<String>> {
-        let mode = match self.uplink.xdp {
-            XdpMode::Tc
-                if self.uplink.keeps_native
-                    && xdp::pinned_mode(target) == Some(Ingress::Native) =>
-            {
-                XdpMode::Auto
-            }
-            mode => mode,
-        };
-        let xdp = match mode {
+        let stays_native = self.uplink.xdp == XdpMode::Tc
+            && self.uplink.keeps_native
+            && xdp::pinned_mode(target) == Some(Ingress::Native);
+        let mode = if stays_native { XdpMode::Auto } else { self.uplink.xdp };
+
+        let hook = match mode {
             XdpMode::Auto | XdpMode::Native => Ingress::Native,
             XdpMode::Generic => Ingress::Generic,
-            XdpMode::Tc => return self.use_tc(object, target).map(|()| self.uplink.reason.clone()),
+            XdpMode::Tc => {
+                self.use_tc(object, target)?;
+                return Ok(self.uplink.reason.clone());
+            }
             XdpMode::None => {
                 self.detach_xdp(target)?;
-                return self.detach_tc(target).map(|()| Some("xdpMode: none".to_owned()));
+                self.detach_tc(target)?;
+                return Ok(Some("xdpMode: none".to_owned()));
             }
         };
-        match self.use_xdp(object, target, xdp) {
-            Ok(()) => self.detach_tc(target).map(|()| None),
+
+        match self.use_xdp(object, target, hook) {
+            Ok(()) => {
+                self.detach_tc(target)?;
+                Ok(None)
+            }
             Err(error) if mode == XdpMode::Auto => {
-                self.use_tc(object, target).map(|()| Some(format!("{error:#}")))
+                self.use_tc(object, target)?;
+                Ok(Some(format!("{error:#}")))
             }
             Err(error) => {
                 self.detach_tc(target)?;
@@ -238,6 +265,7 @@ impl Attachment {
             // The two XDP modes exclude each other, so TC bridges the gap.
             self.use_tc(object, target)?;
         }
+
         if self.xdp.is_none() {
             self.xdp = Some(XdpLink::attach(object, target, mode)?);
         }
@@ -253,22 +281,26 @@ impl Attachment {
     }
 
     fn detach_xdp(&mut self, target: &Target<'_>) -> Result<()> {
-        let result = self.xdp.take().map_or_else(|| xdp::detach_inherited(target), XdpLink::detach);
+        let result = match self.xdp.take() {
+            Some(link) => link.detach(),
+            None => xdp::detach_inherited(target),
+        };
         result.context("failed to detach from XDP")
     }
 
     fn detach_tc(&mut self, target: &Target<'_>) -> Result<()> {
-        let inherited = || tc::detach_inherited(target, Direction::Ingress);
-        self.tc_ingress
-            .take()
-            .map_or_else(inherited, TcLink::detach)
-            .context("failed to detach from TC ingress")
+        let result = match self.tc_ingress.take() {
+            Some(link) => link.detach(),
+            None => tc::detach_inherited(target, Direction::Ingress),
+        };
+        result.context("failed to detach from TC ingress")
     }
 
     /// Moves our TC programs to the front if another product has attached ahead of them.
     pub(crate) fn restore_order(&mut self, object: &mut Object, target: &Target<'_>) {
         let links = self.tc_egress.iter_mut().chain(&mut self.tc_ingress);
         let behind: Vec<_> = links.filter(|link| link.order(target) == Order::Behind).collect();
+
         if behind.is_empty() {
             self.order_error = None;
         } else if self.moved.is_some_and(|(at, delay)| at.elapsed() < delay) {
@@ -279,12 +311,19 @@ impl Attachment {
             let result = behind.into_iter().try_for_each(|link| link.move_first(object, target));
             self.order_error =
                 result.err().map(|error| format!("{BEHIND}, and moving ours failed: {error:#}"));
-            // Each move runs the verifier, and the other product may insist on being first too.
-            let recent = self.moved.filter(|(at, _)| at.elapsed() < 2 * MAX_MOVE_DELAY);
-            let delay = recent.map_or(MIN_MOVE_DELAY, |(_, delay)| MAX_MOVE_DELAY.min(2 * delay));
-            self.moved = Some((Instant::now(), delay));
+            self.delay_next_move();
         }
+
         self.summarize();
+    }
+
+    /// Each move runs the verifier, and the other product may insist on being first too.
+    fn delay_next_move(&mut self) {
+        let delay = match self.moved {
+            Some((at, delay)) if at.elapsed() < 2 * MAX_MOVE_DELAY => MAX_MOVE_DELAY.min(2 * delay),
+            _ => MIN_MOVE_DELAY,
+        };
+        self.moved = Some((Instant::now(), delay));
     }
 
     /// Derives the public fields from the links.
@@ -299,8 +338,10 @@ impl Attachment {
             Some(_) => Egress::Clsact,
             None => Egress::None,
         };
+
         self.added_clsact |=
             self.tc_egress.iter().chain(&self.tc_ingress).any(|link| link.added_qdisc);
+
         let reasons = [&self.hook_reason, &self.egress_error, &self.order_error];
         let reasons: Vec<_> = reasons.into_iter().filter_map(Option::as_deref).collect();
         self.reason = (!reasons.is_empty()).then(|| reasons.join("; "));
@@ -308,10 +349,10 @@ impl Attachment {
 
     /// Whether all required programs are attached.
     pub fn is_whole(&self) -> bool {
-        let ingress = self.ingress != Ingress::None
-            || self.uplink.xdp == XdpMode::None
-            || (self.role == Role::Replies && !is_side_device(&self.uplink));
-        ingress && self.egress != Egress::None
+        let needs_balancer = self.uplink.xdp != XdpMode::None
+            && (self.role == Role::Uplink || is_side_device(&self.uplink));
+        let lacks_balancer = needs_balancer && self.ingress == Ingress::None;
+        !lacks_balancer && self.egress != Egress::None
     }
 
     /// For how much longer a missing carrier is the result of our own attach or detach.
@@ -328,30 +369,40 @@ impl Attachment {
 
     /// Leaves the programs attached for the next attachment to replace.
     pub(crate) fn keep_attached(self) {
-        self.tc_ingress.into_iter().chain(self.tc_egress).for_each(TcLink::keep_attached);
+        for link in self.tc_ingress.into_iter().chain(self.tc_egress) {
+            link.keep_attached();
+        }
     }
 
     /// The name of a program that another process has detached.
     pub(crate) fn detached_program(&self, target: &Target<'_>) -> Option<&'static str> {
-        let is_lost = |link: &Option<TcLink>| {
-            link.as_ref().is_some_and(|it| it.order(target) == Order::Detached)
-        };
         if self.xdp.as_ref().is_some_and(|link| link.is_detached(target)) {
             Some("XDP program")
-        } else if is_lost(&self.tc_egress) {
+        } else if self.tc_egress.as_ref().is_some_and(|link| link.is_detached(target)) {
             Some("egress program")
+        } else if self.tc_ingress.as_ref().is_some_and(|link| link.is_detached(target)) {
+            Some("TC ingress program")
         } else {
-            is_lost(&self.tc_ingress).then_some("TC ingress program")
+            None
         }
     }
 
     /// Forgets the links that another process has detached, and returns whether there were any.
     pub(crate) fn drop_detached_links(&mut self, target: &Target<'_>) -> bool {
+        let mut has_dropped = false;
+
         // If a pin cannot be removed, the next attach reports it.
-        let xdp = self.xdp.take_if(|link| link.is_detached(target)).map(XdpLink::detach);
-        let tc = [&mut self.tc_ingress, &mut self.tc_egress]
-            .map(|link| link.take_if(|it| it.order(target) == Order::Detached).map(TcLink::detach));
-        xdp.is_some() || tc.iter().any(Option::is_some)
+        if let Some(link) = self.xdp.take_if(|link| link.is_detached(target)) {
+            let _ = link.detach();
+            has_dropped = true;
+        }
+        for slot in [&mut self.tc_ingress, &mut self.tc_egress] {
+            if let Some(link) = slot.take_if(|link| link.is_detached(target)) {
+                let _ = link.detach();
+                has_dropped = true;
+            }
+        }
+        has_dropped
     }
 }
 
@@ -367,20 +418,27 @@ fn adopt(pin: &Path, program: BorrowedFd<'_>) -> Option<FdLink> {
 /// How often an interface, or a port below it, has lost its carrier.
 fn carrier_losses(interface: &str) -> u64 {
     let device = Path::new("/sys/class/net").join(interface);
-    let is_port = |path: &PathBuf| {
-        path.file_name().is_some_and(|it| it.as_encoded_bytes().starts_with(b"lower_"))
-    };
-    let count = |path: PathBuf| {
-        fs::read_to_string(path.join("carrier_down_count")).ok()?.trim().parse::<u64>().ok()
-    };
-    entries(&device).into_iter().filter(is_port).chain([device]).filter_map(count).sum()
+    let ports = entries(&device).into_iter().filter(|path| is_lower_device(path));
+    ports.chain([device]).filter_map(|path| carrier_down_count(&path)).sum()
+}
+
+fn is_lower_device(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"lower_"))
+}
+
+fn carrier_down_count(device: &Path) -> Option<u64> {
+    let text = fs::read_to_string(device.join("carrier_down_count")).ok()?;
+    text.trim().parse().ok()
 }
 
 /// Removes the clsact filters that a killed agent left on an interface, and returns whether there were any.
 pub(crate) fn detach_clsact(interface: &str, tag: u32) -> Result<bool, String> {
-    let remove = |direction| Filters::read(interface, direction, tag)?.remove();
-    let ingress = remove(Direction::Ingress).map_err(|error| chain(&error))?;
-    Ok(remove(Direction::Egress).map_err(|error| chain(&error))? || ingress)
+    let mut had_filters = false;
+    for direction in [Direction::Ingress, Direction::Egress] {
+        let filters = Filters::read(interface, direction, tag).map_err(|error| chain(&error))?;
+        had_filters |= filters.remove().map_err(|error| chain(&error))?;
+    }
+    Ok(had_filters)
 }
 
 /// An error with its causes on one line.

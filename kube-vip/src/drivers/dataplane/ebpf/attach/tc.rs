@@ -63,25 +63,44 @@ impl TcLink {
         target: &Target<'_>,
         direction: Direction,
     ) -> Result<Self> {
-        let pin = pin(target, direction);
-        if !is_clsact_forced() {
-            let fd = program.fd()?.as_fd();
-            let link = match pin.as_deref().and_then(|pin| adopt(pin, fd)) {
-                Some(link) => Some(link),
-                // Fails before Linux 6.6.
-                None => match attach_first(program, target.name, direction) {
-                    Ok(link) => Some(replace_pin(link, pin.as_deref())?),
-                    Err(_) => None,
-                },
-            };
-            if let Some(link) = link {
-                let handle = Handle::Tcx { _link: link, program: id(program)?, pin };
-                return Ok(Self { direction, handle, added_qdisc: false });
-            }
+        if !is_clsact_forced()
+            && let Some(link) = Self::attach_tcx(program, target, direction)?
+        {
+            return Ok(link);
         }
+        Self::attach_clsact(program, target, direction)
+    }
+
+    /// `None` if TCX is unavailable, as before Linux 6.6.
+    fn attach_tcx(
+        program: &mut SchedClassifier,
+        target: &Target<'_>,
+        direction: Direction,
+    ) -> Result<Option<Self>> {
+        let pin = pin(target, direction);
+        let fd = program.fd()?.as_fd();
+
+        let link = if let Some(inherited) = pin.as_deref().and_then(|pin| adopt(pin, fd)) {
+            inherited
+        } else if let Ok(new) = attach_first(program, target.name, direction) {
+            replace_pin(new, pin.as_deref())?
+        } else {
+            return Ok(None);
+        };
+
+        let handle = Handle::Tcx { _link: link, program: id(program)?, pin };
+        Ok(Some(Self { direction, handle, added_qdisc: false }))
+    }
+
+    fn attach_clsact(
+        program: &mut SchedClassifier,
+        target: &Target<'_>,
+        direction: Direction,
+    ) -> Result<Self> {
         if direction == Direction::Egress && has_ingress_qdisc(target.ifindex) {
             bail!(ingress_qdisc_error(target.name));
         }
+
         let added_qdisc = qdisc_add_clsact(target.name).is_ok();
         if let Some(pins) = target.pins {
             pins.record_filter(target.ifindex);
@@ -89,8 +108,11 @@ impl TcLink {
                 pins.record_qdisc(target.ifindex);
             }
         }
+
         let link = Filters::read(target.name, direction, target.tag)?.install(program)?;
-        let _ = pin.map(fs::remove_file);
+        if let Some(tcx_pin) = pin(target, direction) {
+            let _ = fs::remove_file(tcx_pin);
+        }
         Ok(Self { direction, handle: Handle::Clsact(link), added_qdisc })
     }
 
@@ -101,38 +123,45 @@ impl TcLink {
     /// Queries the kernel. A failed query counts as no change.
     pub(super) fn order(&self, target: &Target<'_>) -> Order {
         let Handle::Tcx { program, .. } = self.handle else {
-            return Filters::read(target.name, self.direction, target.tag)
-                .map_or(Order::First, |it| it.order());
+            let filters = Filters::read(target.name, self.direction, target.tag);
+            return filters.map_or(Order::First, |filters| filters.order());
         };
-        let Ok(chain) = sys::tcx_programs(target.ifindex, self.direction == Direction::Ingress)
-        else {
+
+        let is_ingress = self.direction == Direction::Ingress;
+        let Ok(chain) = sys::tcx_programs(target.ifindex, is_ingress) else {
             return Order::First;
         };
         let Some(position) = chain.iter().position(|id| *id == program) else {
             return Order::Detached;
         };
+
         let is_ours =
             |id| Pins::attached_programs(pin_name(self.direction), target.ifindex).contains(id);
         if chain[..position].iter().all(is_ours) { Order::First } else { Order::Behind }
     }
 
+    pub(super) fn is_detached(&self, target: &Target<'_>) -> bool {
+        self.order(target) == Order::Detached
+    }
+
     /// Attaches the program at the front, and only then detaches it from its old position.
     pub(super) fn move_first(&mut self, object: &mut Object, target: &Target<'_>) -> Result<()> {
         let mut program = object.classifier(self.direction)?;
+
         self.handle = match &self.handle {
-            Handle::Clsact(_) => Handle::Clsact(
-                Filters::read(target.name, self.direction, target.tag)?.prepend(program)?,
-            ),
+            Handle::Clsact(_) => {
+                let filters = Filters::read(target.name, self.direction, target.tag)?;
+                Handle::Clsact(filters.prepend(program)?)
+            }
             Handle::Tcx { program: attached, pin, .. } => {
                 // TCX takes no program twice (kernel/bpf/mprog.c, `bpf_mprog_attach`), so a copy is loaded.
                 if id(program)? == *attached {
                     object.unload_classifier(self.direction)?;
                     program = object.classifier(self.direction)?;
                 }
-                let link = replace_pin(
-                    attach_first(program, target.name, self.direction)?,
-                    pin.as_deref(),
-                )?;
+
+                let link = attach_first(program, target.name, self.direction)?;
+                let link = replace_pin(link, pin.as_deref())?;
                 Handle::Tcx { _link: link, program: id(program)?, pin: pin.clone() }
             }
         };
@@ -191,7 +220,10 @@ pub(crate) fn attach_first(
 
 fn replace_pin(link: FdLink, pin: Option<&Path>) -> Result<FdLink> {
     let Some(pin) = pin else { return Ok(link) };
-    pin.parent().map(fs::create_dir_all).transpose()?;
+
+    if let Some(directory) = pin.parent() {
+        fs::create_dir_all(directory)?;
+    }
     let _ = fs::remove_file(pin);
     Ok(link.pin(pin)?.into())
 }

@@ -30,18 +30,22 @@ impl XdpLink {
         if let Some(pins) = target.pins {
             publish_xdp_program(object, std::slice::from_ref(pins.maps()), pins);
         }
-        let (program, position) = (object.xdp()?, position(target));
+
+        let program = object.xdp()?;
+        let position = position(target);
         let pin = target.pins.map(|pins| pins.link(pin_name(mode), target.ifindex));
         if let Some(pin) = &pin
             && let Some(link) = adopt(pin, program.fd()?.as_fd())
         {
             return Ok(Self { mode, position, link: Some(link) });
         }
+
         let flags = if mode == Ingress::Native { XdpMode::Driver } else { XdpMode::Skb };
         let id = match program.attach_to_if_index(target.ifindex, flags) {
             Err(error) if is_occupied(&error) => return Self::share(position),
             result => result.context(pin_name(mode))?,
         };
+
         // If the kernel rejects a link, aya falls back to netlink. That attachment cannot be pinned, so it fails
         // here.
         let mut link = FdLink::try_from(program.take_link(id)?)?;
@@ -52,27 +56,35 @@ impl XdpLink {
     }
 
     fn share(position: Option<ChainPosition>) -> Result<Self> {
-        let first = position.as_ref().map(ChainPosition::take).transpose();
-        let mode =
-            match first.context("failed to chain behind another instance's program")?.flatten() {
-                Some(XDP_NATIVE) => Ingress::Native,
-                Some(_) => Ingress::Generic,
-                None => bail!("another XDP program is attached (`bpftool net` shows it)"),
-            };
+        let first_hook = match &position {
+            Some(position) => {
+                position.take().context("failed to chain behind another instance's program")?
+            }
+            None => None,
+        };
+
+        let mode = match first_hook {
+            Some(XDP_NATIVE) => Ingress::Native,
+            Some(_) => Ingress::Generic,
+            None => bail!("another XDP program is attached (`bpftool net` shows it)"),
+        };
         Ok(Self { mode, position, link: None })
     }
 
     pub(super) fn is_detached(&self, target: &Target<'_>) -> bool {
-        match (&self.position, &self.link) {
-            (Some(position), None) => !position.is_held(),
-            _ => target
-                .pins
-                .is_some_and(|pins| pins.is_detached(pin_name(self.mode), target.ifindex)),
+        if self.link.is_none()
+            && let Some(position) = &self.position
+        {
+            return !position.is_held();
         }
+        target.pins.is_some_and(|pins| pins.is_detached(pin_name(self.mode), target.ifindex))
     }
 
     pub(super) fn detach(self) -> Result<()> {
-        Ok(self.position.as_ref().map_or(Ok(()), ChainPosition::leave)?)
+        if let Some(position) = &self.position {
+            position.leave()?;
+        }
+        Ok(())
     }
 }
 
@@ -86,13 +98,16 @@ pub(super) fn pinned_mode(target: &Target<'_>) -> Option<Ingress> {
 
 /// Detaches the program that an earlier agent left, if there is one.
 pub(super) fn detach_inherited(target: &Target<'_>) -> Result<()> {
+    let Some(pins) = target.pins else { return Ok(()) };
+
     // Closing the last descriptor detaches at once; removing a pin alone does so later.
-    let pin = target
-        .pins
-        .zip(pinned_mode(target))
-        .map(|(pins, mode)| pins.link(pin_name(mode), target.ifindex));
+    let pin = pinned_mode(target).map(|mode| pins.link(pin_name(mode), target.ifindex));
     let _link = pin.map(|pin| sys::open_pinned(&pin));
-    Ok(position(target).as_ref().map_or(Ok(()), ChainPosition::leave)?)
+
+    if let Some(position) = position(target) {
+        position.leave()?;
+    }
+    Ok(())
 }
 
 fn position(target: &Target<'_>) -> Option<ChainPosition> {

@@ -59,17 +59,19 @@ impl Sockets {
 
     /// Attaches or detaches the programs. A failure is logged and retried later.
     pub(crate) fn apply(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
-        let changed = self.wanted.as_ref() != Some(clients);
-        let again = self.attached.is_none()
+        let has_changed = self.wanted.as_ref() != Some(clients);
+        let must_retry = self.attached.is_none()
             && clients.whose != LocalClients::None
             && self.tried.is_none_or(|tried| tried.elapsed() >= RETRY_INTERVAL);
-        if !changed && !again {
+        if !has_changed && !must_retry {
             return;
         }
-        let before = (self.cgroup().map(Path::to_owned), self.reason.clone());
+
+        let old_cgroup = self.cgroup().map(Path::to_owned);
+        let old_reason = self.reason.take();
         self.wanted = Some(clients.clone());
         self.tried = Some(Instant::now());
-        self.reason = None;
+
         if clients.whose == LocalClients::None {
             self.detach();
             remove_others(pins, None);
@@ -77,8 +79,14 @@ impl Sockets {
         } else {
             self.attach(object, pins, clients);
         }
+
+        if self.cgroup() != old_cgroup.as_deref() || self.reason != old_reason {
+            self.log_state();
+        }
+    }
+
+    fn log_state(&self) {
         match (self.cgroup(), &self.reason) {
-            now if (now.0.map(Path::to_owned), now.1.clone()) == before => {}
             (Some(cgroup), None) => {
                 info!(cgroup = %cgroup.display(), "socket load balancing enabled for local clients");
             }
@@ -99,6 +107,7 @@ impl Sockets {
         if self.attached.is_some() && found.as_deref().ok() != self.cgroup() {
             self.detach();
         }
+
         if self.attached.is_none() {
             match found.and_then(|cgroup| Attached::new(object, pins, &cgroup)) {
                 Ok(attached) => {
@@ -112,6 +121,7 @@ impl Sockets {
                 }
             }
         }
+
         if clients.whose == LocalClients::Host && network_namespace().is_none() {
             self.reason = Some(
                 "this kernel has no network namespace cookies (added in Linux 5.14): clients \
@@ -137,6 +147,7 @@ impl Attached {
         // The inode number is the cgroup id (kernfs).
         let number = directory.metadata().map_err(error)?.ino();
         remove_others(pins, Some(number));
+
         let mut attached = Self { cgroup: cgroup.to_owned(), links: Vec::new() };
         for name in PROGRAMS {
             let pin = pins.map(|pins| pins.socket_link(name, number));
@@ -173,21 +184,21 @@ fn attach(
     pin: Option<&Path>,
 ) -> Result<CgroupLink, String> {
     let program = object.socket(name).map_err(|error| chain(&error))?;
-    if let Some(pin) = pin.filter(|pin| pin.exists()) {
+
+    if let Some(pin) = pin
+        && pin.exists()
+    {
         let fd = program.fd().map_err(|error| chain(&error))?;
-        match update_link(pin, fd.as_fd()) {
-            Ok(()) => {
-                return PinnedLink::from_pin(pin)
-                    .map(CgroupLink::Pinned)
-                    .map_err(|error| chain(&error));
-            }
-            // The cgroup it was attached to is gone.
-            Err(error) => {
-                info!(program = name, error = %chain(&error), "replacing a stale cgroup link");
-                std::fs::remove_file(pin).map_err(|error| error.to_string())?;
-            }
-        }
+        let Err(error) = update_link(pin, fd.as_fd()) else {
+            let link = PinnedLink::from_pin(pin).map_err(|error| chain(&error))?;
+            return Ok(CgroupLink::Pinned(link));
+        };
+
+        // The cgroup it was attached to is gone.
+        info!(program = name, error = %chain(&error), "replacing a stale cgroup link");
+        std::fs::remove_file(pin).map_err(|error| error.to_string())?;
     }
+
     // `Single` sets no flag. Links always allow multiple programs, and the kernel rejects any flag with `EINVAL`
     // (kernel/bpf/cgroup.c, `cgroup_bpf_link_attach`).
     let id = program
@@ -195,6 +206,7 @@ fn attach(
         .map_err(|error| format!("{}{}", chain(&error), hint(&error)))?;
     let link = program.take_link(id).map_err(|error| chain(&error))?;
     let link = FdLink::try_from(link).map_err(|error| chain(&error))?;
+
     match pin {
         Some(pin) => link.pin(pin).map(CgroupLink::Pinned).map_err(|error| chain(&error)),
         None => Ok(CgroupLink::Open(link)),

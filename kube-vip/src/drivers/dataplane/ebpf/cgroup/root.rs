@@ -21,6 +21,7 @@ pub(crate) fn find(given: Option<&Path>) -> Result<PathBuf, String> {
             }
         };
     }
+
     let table = std::fs::read("/proc/self/mountinfo")
         .map_err(|error| format!("/proc/self/mountinfo: {error}"))?;
     // Mount points need not be valid UTF-8.
@@ -50,51 +51,68 @@ fn classify(path: &Path) -> CgroupKind {
 const DEFAULT_MOUNT: &str = "/sys/fs/cgroup";
 
 fn choose(mounts: &[PathBuf], classify: impl Fn(&Path) -> CgroupKind) -> Result<PathBuf, String> {
-    let parts = || mounts.iter().filter(|mount| classify(mount) == CgroupKind::Part);
-    // A subtree mounted at another path comes from our manifest, and covers a containerised host.
-    let given = || parts().find(|part| !part.starts_with(DEFAULT_MOUNT));
-    if let Some(root) =
-        mounts.iter().find(|mount| classify(mount) == CgroupKind::Root).or_else(given)
-    {
+    if let Some(root) = mounts.iter().find(|mount| classify(mount) == CgroupKind::Root) {
         return Ok(root.clone());
     }
-    Err(match parts().next() {
-        Some(part) => format!(
-            "{} is only a subtree of the cgroup hierarchy: in a container, mount the host's \
-             /sys/fs/cgroup at /host/cgroup (hostPath); on a host that is itself a container, \
-             select this path explicitly (cgroupRoot in the file, vip_cgrouproot in a \
-             manifest)",
-            part.display()
-        ),
-        None => "no cgroup2 hierarchy is mounted (mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified)"
-            .to_owned(),
-    })
+
+    // A subtree mounted at another path comes from our manifest, and covers a containerised host.
+    let is_subtree = |mount: &Path| classify(mount) == CgroupKind::Part;
+    let from_manifest =
+        mounts.iter().find(|mount| is_subtree(mount) && !mount.starts_with(DEFAULT_MOUNT));
+    if let Some(subtree) = from_manifest {
+        return Ok(subtree.clone());
+    }
+
+    let Some(subtree) = mounts.iter().find(|mount| is_subtree(mount)) else {
+        return Err(
+            "no cgroup2 hierarchy is mounted (mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified)"
+                .to_owned(),
+        );
+    };
+    Err(format!(
+        "{} is only a subtree of the cgroup hierarchy: in a container, mount the host's \
+         /sys/fs/cgroup at /host/cgroup (hostPath); on a host that is itself a container, \
+         select this path explicitly (cgroupRoot in the file, vip_cgrouproot in a \
+         manifest)",
+        subtree.display()
+    ))
 }
 
 /// The cgroup2 mount points in `/proc/self/mountinfo` (`proc_pid_mountinfo(5)`), in order.
 pub(crate) fn mounts(table: &str) -> Vec<PathBuf> {
-    let mount = |line: &str| {
-        // Any number of optional fields may precede the dash.
-        let (before, after) = line.split_once(" - ")?;
-        let point = before.split(' ').nth(4)?;
-        (after.split(' ').next()? == "cgroup2").then(|| unescape(point))
-    };
-    table.lines().filter_map(mount).collect()
+    table.lines().filter_map(cgroup2_mount_point).collect()
+}
+
+fn cgroup2_mount_point(line: &str) -> Option<PathBuf> {
+    // Any number of optional fields may precede the dash.
+    let (before, after) = line.split_once(" - ")?;
+    let mount_point = before.split(' ').nth(4)?;
+    let file_system = after.split(' ').next()?;
+    (file_system == "cgroup2").then(|| unescape(mount_point))
 }
 
 /// Decodes mountinfo's octal escapes, such as `\040` for a space.
 fn unescape(text: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
+
     while let Some((&first, tail)) = rest.split_first() {
-        let octal = tail.get(..3).filter(|_| first == b'\\');
-        let number = octal
-            .and_then(|digits| std::str::from_utf8(digits).ok())
-            .and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        bytes.push(number.unwrap_or(first));
-        rest = if number.is_some() { &tail[3..] } else { tail };
+        if first == b'\\'
+            && let Some(byte) = tail.get(..3).and_then(parse_octal)
+        {
+            bytes.push(byte);
+            rest = &tail[3..];
+        } else {
+            bytes.push(first);
+            rest = tail;
+        }
     }
     OsString::from_vec(bytes).into()
+}
+
+fn parse_octal(digits: &[u8]) -> Option<u8> {
+    let digits = std::str::from_utf8(digits).ok()?;
+    u8::from_str_radix(digits, 8).ok()
 }
 
 #[cfg(test)]

@@ -40,89 +40,124 @@ impl Pair {
         Ok(Self { name, live, own: RawMap::of(owned_fd(programs, name)?, name)? })
     }
 
-    fn copy(&self, key: &[u8]) -> Result<Option<Vec<u8>>, SysError> {
-        let value = self.live.get(key)?;
-        value.iter().try_for_each(|value| self.own.write(key, value))?;
-        Ok(value)
+    fn copy(&self, key: &[u8]) -> Result<(), SysError> {
+        if let Some(value) = self.live.get(key)? {
+            self.own.write(key, &value)?;
+        }
+        Ok(())
     }
 
     /// The keys in the private copy.
     fn keys(&self) -> Result<Vec<Vec<u8>>, SysError> {
-        let (mut all, length) = (Vec::new(), self.own.info.key_size as usize);
+        let key_size = self.own.info.key_size as usize;
+        let mut all = Vec::new();
         self.own.read(|keys, _| {
-            all.extend(keys.chunks(length).map(<[u8]>::to_vec));
+            all.extend(keys.chunks(key_size).map(<[u8]>::to_vec));
             Ok(())
         })?;
         Ok(all)
     }
 }
 
+/// The maps of one key type.
+struct Group {
+    pairs: Vec<Pair>,
+    /// Keys that have been looked up in the live maps.
+    queried: HashSet<Vec<u8>>,
+}
+
+impl Group {
+    fn of(names: &[&'static str], directory: &Path, programs: &Ebpf) -> Result<Self, DryRunError> {
+        let mut pairs = Vec::new();
+        for name in names {
+            pairs.push(Pair::of(name, directory, programs)?);
+        }
+        Ok(Self { pairs, queried: HashSet::new() })
+    }
+
+    /// Looks up the keys that the program has added. Returns whether any is taken in the live maps.
+    fn query_new_keys(&mut self) -> Result<bool, SysError> {
+        let mut is_taken = false;
+        for written in &self.pairs {
+            for key in written.keys()? {
+                if self.queried.contains(&key) {
+                    continue;
+                }
+
+                for pair in &self.pairs {
+                    is_taken |= pair.live.get(&key)?.is_some();
+                }
+                self.queried.insert(key);
+            }
+        }
+        Ok(is_taken)
+    }
+
+    /// Clears the private maps, then copies the live entries of all queried keys.
+    fn copy(&self) -> Result<(), SysError> {
+        for pair in &self.pairs {
+            for key in pair.keys()? {
+                pair.own.remove(&key)?;
+            }
+            for key in &self.queried {
+                pair.copy(key)?;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// The flow state of one IP version.
 pub(super) struct FlowState {
-    /// The maps keyed by 5-tuple, then those keyed by client.
-    maps: [Vec<Pair>; 2],
+    by_tuple: Group,
+    by_client: Group,
     ports: Pair,
-    /// Keys that have been looked up in the live maps.
-    queried: [HashSet<Vec<u8>>; 2],
 }
 
 impl FlowState {
     /// Pairs the maps of `programs` with the live maps pinned in `place`.
     pub(super) fn of(directory: &Path, programs: &Ebpf, ipv6: bool) -> Result<Self, DryRunError> {
-        let pairs = |names: &[&'static str]| {
-            names.iter().map(|&name| Pair::of(name, directory, programs)).collect::<Result<_, _>>()
-        };
         let [v4, v6, clients] = MAPS;
-        let maps = [pairs(if ipv6 { v6 } else { v4 })?, pairs(clients)?];
-        let ports = Pair::of(NAT_PORTS, directory, programs)?;
-        Ok(Self { maps, ports, queried: Default::default() })
+        let flows = if ipv6 { v6 } else { v4 };
+        Ok(Self {
+            by_tuple: Group::of(flows, directory, programs)?,
+            by_client: Group::of(clients, directory, programs)?,
+            ports: Pair::of(NAT_PORTS, directory, programs)?,
+        })
     }
 
     /// Resets the private maps to the live entries of `flow`.
     pub(super) fn begin(&mut self, flow: &Flow) -> Result<(), SysError> {
         let key = Key::of(flow.client, flow.vip, flow.protocol);
         let mut keys = vec![key];
-        for pair in &self.maps[0] {
-            let value = pair.live.get(key.bytes())?;
-            let to = value.and_then(|value| Record::read(flow, pair.name, &value));
-            // The reply direction has its own entry.
-            keys.extend(to.map(|to| Key::of(to.server, to.client, flow.protocol)));
+
+        // The reply direction has its own entry.
+        for pair in &self.by_tuple.pairs {
+            if let Some(value) = pair.live.get(key.bytes())?
+                && let Some(record) = Record::read(flow, pair.name, &value)
+            {
+                keys.push(Key::of(record.server, record.client, flow.protocol));
+            }
         }
-        self.queried = Default::default();
-        self.queried[0].extend(keys.iter().map(|key| key.bytes().to_vec()));
+
+        self.by_tuple.queried = keys.iter().map(|key| key.bytes().to_vec()).collect();
+        self.by_client.queried.clear();
         self.copy()
     }
 
     /// Whether the program wrote a key that is taken in the live maps. If so, it must run again.
     pub(super) fn has_missed(&mut self) -> Result<bool, SysError> {
-        let mut missed = false;
-        for (maps, queried) in self.maps.iter().zip(&mut self.queried) {
-            for written in maps {
-                for key in written.keys()? {
-                    if queried.contains(&key) {
-                        continue;
-                    }
-                    for pair in maps {
-                        missed |= pair.live.get(&key)?.is_some();
-                    }
-                    queried.insert(key);
-                }
-            }
-        }
-        if missed {
+        let mut has_missed = self.by_tuple.query_new_keys()?;
+        has_missed |= self.by_client.query_new_keys()?;
+        if has_missed {
             self.copy()?;
         }
-        Ok(missed)
+        Ok(has_missed)
     }
 
-    /// Clears the private maps, then copies the live entries of all queried keys.
     fn copy(&self) -> Result<(), SysError> {
-        for (maps, queried) in self.maps.iter().zip(&self.queried) {
-            for pair in maps {
-                pair.keys()?.iter().try_for_each(|key| pair.own.remove(key))?;
-                queried.iter().try_for_each(|key| pair.copy(key).map(drop))?;
-            }
-        }
-        self.ports.copy(&0_u32.to_ne_bytes()).map(drop)
+        self.by_tuple.copy()?;
+        self.by_client.copy()?;
+        self.ports.copy(&0_u32.to_ne_bytes())
     }
 }

@@ -79,6 +79,20 @@ impl Live {
         sys::lookup(self.map(name)?.as_fd(), name, key)
     }
 
+    fn get_raw(&self, name: &'static str, key: &Key) -> Result<Option<Vec<u8>>, SysError> {
+        RawMap::open_pinned(&self.place.join(name), name)?.get(key.bytes())
+    }
+
+    fn record(
+        &self,
+        name: &'static str,
+        key: &Key,
+        flow: &Flow,
+    ) -> Result<Option<Record>, SysError> {
+        let value = self.get_raw(name, key)?;
+        Ok(value.and_then(|value| Record::read(flow, name, &value)))
+    }
+
     /// The MAC address of an uplink; `None` for other interfaces.
     pub fn own_mac(&self, interface: u32) -> Result<Option<Mac>, SysError> {
         let uplink: Option<Uplink> = self.get("UPLINKS", &interface)?;
@@ -94,53 +108,72 @@ impl Live {
 
     /// Selects the backend for a flow; `None` if it matches no frontend.
     pub fn chosen(&self, flow: &Flow) -> Result<Option<TableLookup>, SysError> {
-        let (vip, protocol) = (flow.vip, flow.protocol.into());
-        let key = FrontendKey { address: vip.ip().into(), port: vip.port(), protocol, pad: 0 };
+        let key = FrontendKey {
+            address: flow.vip.ip().into(),
+            port: flow.vip.port(),
+            protocol: flow.protocol.into(),
+            pad: 0,
+        };
         let Some(Frontend { seed, id, slots, flags, .. }) = self.get("FRONTENDS", &key)? else {
             return Ok(None);
         };
-        let hash = match flags & CLIENT_AFFINITY {
-            0 => hash::of_flow(seed, flow.client, vip, flow.protocol),
-            _ => Some(hash::of_client(seed, flow.client.ip())),
+
+        let has_affinity = flags & CLIENT_AFFINITY != 0;
+        let hash = if has_affinity {
+            Some(hash::of_client(seed, flow.client.ip()))
+        } else {
+            hash::of_flow(seed, flow.client, flow.vip, flow.protocol)
         };
-        let Some(slot) = hash.map(|hash| hash.slot(slots)) else { return Ok(None) };
-        let outer = if slots == DEFAULT_TABLE_SLOTS { "TABLES" } else { "TABLES_SIZED" };
+        let Some(hash) = hash else { return Ok(None) };
+        let slot = hash.slot(slots);
+
         let client = Client { address: flow.client.ip().into(), frontend: id, pad: 0 };
-        let affinity: Option<Affinity> = match flags & CLIENT_AFFINITY {
-            0 => None,
-            _ => self.get("AFFINITIES", &client)?,
-        };
-        let known = affinity.map(|it| it.slot).or(self.pooled_slot(id, slot)?);
-        let backend = match (known, sys::inner_id(self.map(outer)?.as_fd(), outer, id)?) {
-            (Some(slot), _) => self.backend_in(slot)?,
-            (None, Some(table)) => self.backend(id, table, slot)?,
-            (None, None) => None,
+        let affinity: Option<Affinity> =
+            if has_affinity { self.get("AFFINITIES", &client)? } else { None };
+        let pooled = self.pooled_slot(id, slot)?;
+        let outer = if slots == DEFAULT_TABLE_SLOTS { "TABLES" } else { "TABLES_SIZED" };
+        let table = sys::inner_id(self.map(outer)?.as_fd(), outer, id)?;
+
+        let backend = if let Some(affinity) = affinity {
+            self.backend_in(affinity.slot)?
+        } else if let Some(pooled) = pooled {
+            self.backend_in(pooled)?
+        } else if let Some(table) = table {
+            self.backend(id, table, slot)?
+        } else {
+            None
         };
         Ok(Some(TableLookup { slot, slots, backend, stays: affinity.is_some() }))
     }
 
     /// `None` unless the frontend's table is pooled.
     fn pooled_slot(&self, id: u32, slot: u32) -> Result<Option<Slot>, SysError> {
-        let Some(cell) = self.get("POOL_CELLS", &id)?.and_then(|cell: u32| cell.checked_sub(1))
-        else {
-            return Ok(None);
-        };
+        let number: Option<u32> = self.get("POOL_CELLS", &id)?;
+        let Some(cell) = number.and_then(|number| number.checked_sub(1)) else { return Ok(None) };
         let Some(chunk) = self.tables.chunk(cell / CHUNK_CELLS) else { return Ok(None) };
+
         let table: Option<PooledTable> =
             sys::lookup(chunk.as_fd(), "POOL_CHUNK", &(cell % CHUNK_CELLS))?;
-        Ok(table.and_then(|table| Some(table.entry(slot as usize)?.slot)))
+        let Some(table) = table else { return Ok(None) };
+        Ok(table.entry(slot as usize).map(|entry| entry.slot))
     }
 
     /// Reads the backend in a slot of frontend `id`. `table` is the kernel's map id.
     fn backend(&self, id: u32, table: u32, slot: u32) -> Result<Option<SocketAddr>, SysError> {
         let what = "a table";
-        let error = |source| SysError { call: "BPF_MAP_GET_FD_BY_ID", what, source };
-        let opened = self.tables.get(id, table).map_or_else(|| sys::map_by_id(table), Ok);
-        let table = opened.map_err(error)?;
+        let table = match self.tables.get(id, table) {
+            Some(pinned) => pinned,
+            None => sys::map_by_id(table).map_err(|source| SysError {
+                call: "BPF_MAP_GET_FD_BY_ID",
+                what,
+                source,
+            })?,
+        };
+
         // The header is the first line.
         let line: Option<Words> = sys::lookup(table.as_fd(), what, &(1 + slot / SLOTS_PER_LINE))?;
-        let slot = line.map(|line| Slot::from_bits(line[(slot % SLOTS_PER_LINE) as usize]));
-        slot.map_or(Ok(None), |slot| self.backend_in(slot))
+        let Some(line) = line else { return Ok(None) };
+        self.backend_in(Slot::from_bits(line[(slot % SLOTS_PER_LINE) as usize]))
     }
 
     fn backend_in(&self, slot: Slot) -> Result<Option<SocketAddr>, SysError> {
@@ -154,6 +187,7 @@ impl Live {
     /// Looks up a flow in the flow, NAT and stray maps.
     pub fn known(&self, flow: &Flow) -> Result<Option<FlowRecord>, SysError> {
         type Kind = fn(SocketAddr) -> FlowRecord;
+
         let ipv4 = flow.vip.is_ipv4();
         let [flows, half_open, nat, strays] = if ipv4 {
             ["FLOWS4", "HALF4", "NAT4", "STRAYS4"]
@@ -161,17 +195,16 @@ impl Live {
             ["FLOWS6", "HALF6", "NAT6", "STRAYS6"]
         };
         let key = Key::of(flow.client, flow.vip, flow.protocol);
-        let value = |name: &'static str| {
-            RawMap::open_pinned(&self.place.join(name), name)?.get(key.bytes())
-        };
+
         let kinds: [(_, Kind); 3] = [
             (flows, FlowRecord::Delivered),
             (half_open, FlowRecord::HalfOpen),
             (nat, FlowRecord::Translated),
         ];
         for (name, kind) in kinds {
-            let record = value(name)?.and_then(|value| Record::read(flow, name, &value));
-            if let Some(record) = record.filter(|record| !record.over) {
+            if let Some(record) = self.record(name, &key, flow)?
+                && !record.over
+            {
                 return Ok(Some(kind(record.server)));
             }
         }
@@ -179,7 +212,7 @@ impl Live {
             return Ok(Some(FlowRecord::HalfOpen(backend)));
         }
 
-        let stray = value(strays)?.and_then(|value| sys::read(&value));
+        let stray = self.get_raw(strays, &key)?.and_then(|value| sys::read(&value));
         let Some(Stray { node, .. }) = stray else { return Ok(None) };
         let node: Option<Node> = self.get("NODES", &node)?;
         Ok(node.and_then(|node| address_of(&node, ipv4)).map(FlowRecord::Elsewhere))
@@ -187,8 +220,6 @@ impl Live {
 
     /// The backend of a handshake in the flow cache, which leaves only the record for its replies in `HALF4`.
     fn cached_handshake(&self, flow: &Flow) -> Result<Option<SocketAddr>, SysError> {
-        const NAME: &str = "HALF4";
-
         if flow.vip.is_ipv6() || flow.protocol != Protocol::Tcp as u8 {
             return Ok(None);
         }
@@ -197,8 +228,7 @@ impl Live {
         };
 
         let reply = Key::of(backend, flow.client, flow.protocol);
-        let value = RawMap::open_pinned(&self.place.join(NAME), NAME)?.get(reply.bytes())?;
-        let origin = value.and_then(|value| Record::read(flow, NAME, &value));
+        let origin = self.record("HALF4", &reply, flow)?;
 
         let is_this_flow =
             origin.is_some_and(|origin| origin.server == flow.vip && origin.client == flow.client);
@@ -209,16 +239,21 @@ impl Live {
     pub fn next_hop(&self, own: Mac, to: Mac, ipv4: bool) -> Result<Option<NextHop>, SysError> {
         let mut found = None;
         sys::read_batches(self.map("NODES")?.as_fd(), "NODES", |_: &[u32], nodes: &[Node]| {
-            let hop = |node: &Node| {
-                let hop = if ipv4 { node.hop4 } else { node.hop6 };
-                let same = (hop.source_mac.octets, hop.mac.octets) == (own.0, to.0);
-                let host = address_of(node, ipv4);
-                (same && hop.ifindex != 0).then_some(NextHop { interface: hop.ifindex, host })
-            };
-            found = found.or_else(|| nodes.iter().find_map(hop));
+            if found.is_none() {
+                found = nodes.iter().find_map(|node| matching_hop(node, own, to, ipv4));
+            }
         })?;
         Ok(found)
     }
+}
+
+/// A node's next hop, if it has these source and destination MAC addresses.
+fn matching_hop(node: &Node, Mac(own): Mac, Mac(to): Mac, ipv4: bool) -> Option<NextHop> {
+    let hop = if ipv4 { node.hop4 } else { node.hop6 };
+    if hop.ifindex == 0 || hop.source_mac.octets != own || hop.mac.octets != to {
+        return None;
+    }
+    Some(NextHop { interface: hop.ifindex, host: address_of(node, ipv4) })
 }
 
 /// A node's IPv4 or IPv6 address, if it has one.

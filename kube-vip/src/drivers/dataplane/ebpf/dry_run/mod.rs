@@ -120,37 +120,13 @@ impl DryRun {
 
     /// As [`beside`](Self::beside), for the live maps pinned in `place`.
     pub fn load(directory: &Path, ipv6: bool) -> Result<Self, DryRunError> {
-        let mut loader = sys::loader();
-        loader.override_global("HAS_IPV6", if ipv6 { &1_u8 } else { &0 }, false);
-        // A tail call would pass unrelated packets to the next instance's live program.
-        loader.override_global("HAS_TAIL_CALLS", &0_u8, false);
-        for name in SHARED {
-            let path = directory.join(name);
-            // Otherwise aya would create and pin the missing map.
-            if !path.exists() {
-                return Err(DryRunError::NotPinned(directory.to_owned()));
-            }
-            loader.map_pin_path(name, path);
-        }
-        for name in SIZED {
-            let entries = RawMap::open_pinned(&directory.join(name), name)?.info.max_entries;
-            loader.map_max_entries(name, entries);
-        }
-        for name in flow_state::MAPS.into_iter().flatten() {
-            loader.map_max_entries(name, flow_state::MAX_ENTRIES);
-        }
-        let mut programs = object::load_xdp_alone(&mut loader)?;
-        let own = object::xdp(&mut programs)?.info().map_err(DryRunError::Run)?;
-        // The live program is pinned only if XDP chaining is supported.
-        let live = ProgramInfo::from_pin(directory.join(PROGRAM));
-        if live.is_ok_and(|live| live.tag() != own.tag())
-            || has_other_object(directory, &object::fingerprint())
-        {
-            return Err(DryRunError::Other);
-        }
-        let filter = RawMap::open_pinned(&directory.join(FILTER), FILTER)?;
-        let own = RawMap::of(maps::owned_fd(&programs, FILTER)?, FILTER)?;
-        filter.read(|keys, values| own.write(keys, values))?;
+        let mut programs = load_copy(directory, ipv6)?;
+        check_same_program(&mut programs, directory)?;
+
+        let live_filter = RawMap::open_pinned(&directory.join(FILTER), FILTER)?;
+        let own_filter = RawMap::of(maps::owned_fd(&programs, FILTER)?, FILTER)?;
+        live_filter.read(|keys, values| own_filter.write(keys, values))?;
+
         Ok(Self {
             live: Live::at(directory),
             memory: FlowState::of(directory, &programs, ipv6)?,
@@ -190,21 +166,69 @@ impl DryRun {
             ctx_in: Some(&context),
             ..TestRunOptions::default()
         };
+
         let program = object::xdp(&mut self.programs)?;
         let result = program.test_run(options).map_err(DryRunError::Run)?;
         out.truncate(result.data_size_out as usize);
+
         let action = match result.return_value {
             2 => Action::Pass,
             3 => Action::Transmit,
             4 => Action::Redirect,
             _ => Action::Drop,
         };
-        let now: BTreeMap<_, _> = counters::read(&self.stats).into_iter().collect();
-        let new = now.iter().filter(|(reason, count)| self.counted.get(reason) != Some(count));
-        let counted = new.map(|(reason, _)| *reason).collect();
-        self.counted = now;
-        Ok(Outcome { action, frame: out, counted })
+        Ok(Outcome { action, frame: out, counted: self.take_counted() })
     }
+
+    /// The counters that have changed since the last call.
+    fn take_counted(&mut self) -> Vec<Reason> {
+        let now: BTreeMap<_, _> = counters::read(&self.stats).into_iter().collect();
+        let changed = now.iter().filter(|(reason, count)| self.counted.get(reason) != Some(count));
+        let reasons = changed.map(|(reason, _)| *reason).collect();
+
+        self.counted = now;
+        reasons
+    }
+}
+
+/// Loads the XDP program with the [`SHARED`] maps in `directory`, and private ones for the rest.
+fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
+    let mut loader = sys::loader();
+    object::set_flag(&mut loader, "HAS_IPV6", ipv6);
+    // A tail call would pass unrelated packets to the next instance's live program.
+    object::set_flag(&mut loader, "HAS_TAIL_CALLS", false);
+
+    for name in SHARED {
+        let path = directory.join(name);
+        // Otherwise aya would create and pin the missing map.
+        if !path.exists() {
+            return Err(DryRunError::NotPinned(directory.to_owned()));
+        }
+        loader.map_pin_path(name, path);
+    }
+
+    for name in SIZED {
+        let entries = RawMap::open_pinned(&directory.join(name), name)?.info.max_entries;
+        loader.map_max_entries(name, entries);
+    }
+    for name in flow_state::MAPS.into_iter().flatten() {
+        loader.map_max_entries(name, flow_state::MAX_ENTRIES);
+    }
+
+    Ok(object::load_xdp_alone(&mut loader)?)
+}
+
+fn check_same_program(programs: &mut Ebpf, directory: &Path) -> Result<(), DryRunError> {
+    let own = object::xdp(programs)?.info().map_err(DryRunError::Run)?;
+
+    // The live program is pinned only if XDP chaining is supported.
+    let live = ProgramInfo::from_pin(directory.join(PROGRAM));
+    let has_other_tag = live.is_ok_and(|live| live.tag() != own.tag());
+
+    if has_other_tag || has_other_object(directory, &object::fingerprint()) {
+        return Err(DryRunError::Other);
+    }
+    Ok(())
 }
 
 /// The bytes that a generated reply or a tunnel header may add to a frame.

@@ -1,11 +1,12 @@
 //! Decodes the values of the flow and NAT maps.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use kube_vip_common::flow::{Endpoint4, Endpoint6, is_over};
-use kube_vip_common::nat::{Nat4, Nat6, has_ended};
+use kube_vip_common::nat::has_ended;
 
 use crate::drivers::dataplane::ebpf::records::Flow;
+use crate::drivers::dataplane::ebpf::records::ip_version::{Direction, V4, V6, Version as _};
 use crate::drivers::dataplane::ebpf::sys;
 
 /// A flow's endpoints after rewriting.
@@ -21,36 +22,28 @@ pub(super) struct Record {
 impl Record {
     /// Decodes the value that `map` holds for `flow`; `None` for maps that name no backend.
     pub(super) fn read(flow: &Flow, map: &str, value: &[u8]) -> Option<Self> {
-        let delivered = |ip: IpAddr, port, client_port, flags| {
-            let client_port = if client_port == 0 { flow.client.port() } else { client_port };
-            let client = SocketAddr::new(flow.client.ip(), client_port);
-            Self { server: SocketAddr::new(ip, port), client, over: is_over(flags) }
-        };
-        let translated = |server: (IpAddr, u16), client: (IpAddr, u16), state| Self {
-            server: server.into(),
-            client: client.into(),
-            over: has_ended(state),
-        };
-        Some(match map {
+        match map {
             "FLOWS4" | "HALF4" => {
                 let to: Endpoint4 = sys::read(value)?;
-                delivered(to.address.into(), to.port, to.client_port, to.flags)
+                Some(Self::delivered(flow, (to.address, to.port).into(), to.client_port, to.flags))
             }
             "FLOWS6" | "HALF6" => {
                 let to: Endpoint6 = sys::read(value)?;
-                delivered(to.address.into(), to.port, to.client_port, to.flags)
+                Some(Self::delivered(flow, (to.address, to.port).into(), to.client_port, to.flags))
             }
-            "NAT4" => {
-                let to: Nat4 = sys::read(value)?;
-                let server = (to.destination.into(), to.destination_port);
-                translated(server, (to.source.into(), to.source_port), to.state)
-            }
-            "NAT6" => {
-                let to: Nat6 = sys::read(value)?;
-                let server = (to.destination.into(), to.destination_port);
-                translated(server, (to.source.into(), to.source_port), to.state)
-            }
-            _ => return None,
-        })
+            "NAT4" => Some(Self::translated(&V4::direction(&sys::read(value)?))),
+            "NAT6" => Some(Self::translated(&V6::direction(&sys::read(value)?))),
+            _ => None,
+        }
+    }
+
+    fn delivered(flow: &Flow, server: SocketAddr, client_port: u16, flags: u16) -> Self {
+        let client_port = if client_port == 0 { flow.client.port() } else { client_port };
+        let client = SocketAddr::new(flow.client.ip(), client_port);
+        Self { server, client, over: is_over(flags) }
+    }
+
+    fn translated(nat: &Direction) -> Self {
+        Self { server: nat.destination, client: nat.source, over: has_ended(nat.state) }
     }
 }

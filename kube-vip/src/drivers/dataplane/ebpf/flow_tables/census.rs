@@ -122,13 +122,15 @@ impl Census {
         subject.table().read_batches(|keys: &[S::Key], values: &[S::Value]| {
             for (&key, &value) in keys.iter().zip(values) {
                 let Assessment { flow, mut class, last_used } = subject.assess(&key, &value);
-                if class == Class::Expired && now.saturating_sub(last_used) <= MAX_AFFINITY_TIMEOUT
-                {
+                let age = now.saturating_sub(last_used);
+                if class == Class::Expired && age <= MAX_AFFINITY_TIMEOUT {
                     let frontend = affinities.entry((flow.vip, flow.protocol));
-                    if *frontend.or_insert_with(|| self.has_affinity(&flow)) {
+                    let has_affinity = *frontend.or_insert_with(|| self.has_affinity(&flow));
+                    if has_affinity {
                         class = Class::Closed;
                     }
                 }
+
                 survey.tally.add(class);
                 if !has_full_size && class != Class::Expired {
                     continue;

@@ -32,7 +32,10 @@ impl ConnectionCounter {
     }
 
     fn add_version<V: Version>(&self, counts: &mut Counts) -> Result<(), SysError> {
-        add(counts, &LocalFlows::<V>::new(&self.0)?, |endpoint| Some(V::server(endpoint).0))?;
+        add(counts, &LocalFlows::<V>::new(&self.0)?, |endpoint| {
+            let (server, _) = V::server(endpoint);
+            Some(server)
+        })?;
 
         add(counts, &NatFlows::<V>::new(&self.0)?, |record| {
             let direction = V::direction(record);

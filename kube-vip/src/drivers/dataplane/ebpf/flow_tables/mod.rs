@@ -89,6 +89,18 @@ struct Tables {
     open: AtomicU32,
 }
 
+impl Tables {
+    fn new(programs: &Ebpf, group: Group) -> Result<Self, LoadError> {
+        let mut tables = Vec::new();
+        for spec in sizes::tables(group) {
+            let outer = owned_fd(programs, spec.outer)?;
+            let map = owned_fd(programs, spec.name)?;
+            tables.push(FlowTable::new(*spec, outer, map)?);
+        }
+        Ok(Self { tables, load: Mutex::default(), allowance: 0.into(), open: 0.into() })
+    }
+}
+
 #[derive(Default)]
 struct Load {
     /// [`NewFlows::count`] at the last check.
@@ -107,16 +119,14 @@ impl FlowTables {
         limits: &Limits,
         pins: Option<&PathBuf>,
     ) -> Result<Self, LoadError> {
+        let mut groups = Vec::new();
+        for group in Group::ALL {
+            groups.push(Tables::new(programs, group)?);
+        }
+
         let fd = |name| owned_fd(programs, name);
-        let table =
-            |spec: &sizes::Spec| Ok(FlowTable::new(*spec, fd(spec.outer)?, fd(spec.name)?)?);
-        let group = |group| {
-            let tables =
-                sizes::tables(group).iter().map(table).collect::<Result<_, LoadError>>()?;
-            Ok(Tables { tables, load: Mutex::default(), allowance: 0.into(), open: 0.into() })
-        };
         Ok(Self {
-            groups: Group::ALL.into_iter().map(group).collect::<Result<_, LoadError>>()?,
+            groups,
             budgets: fd("BUDGETS")?,
             new_flows: fd("NEW_FLOWS")?,
             low_budgets: fd("LOW_BUDGETS")?,
@@ -158,7 +168,9 @@ impl FlowTables {
     pub(crate) fn raise_limits(&self, limits: &Limits) -> Result<(), SysError> {
         lock(&self.limits).clone_from(limits);
         concurrently(Group::ALL, |group| {
-            self.make_room(group, 0, &mut lock(&self.groups[group as usize].load)).map(drop)
+            let mut load = lock(&self.groups[group as usize].load);
+            self.make_room(group, 0, &mut load)?;
+            Ok(())
         })
     }
 
@@ -216,36 +228,43 @@ impl FlowTables {
 
     /// Makes room for flows that the agent is about to add. This may block.
     pub(crate) fn reserve(&self, group: Group, flows: u32) {
-        let allowance = &self.groups[group as usize].allowance;
-        if flows > 0 && allowance.fetch_sub(flows.into(), Ordering::Relaxed) < flows.into() {
+        if flows == 0 {
+            return;
+        }
+
+        let needed = i64::from(flows);
+        let available = self.groups[group as usize].allowance.fetch_sub(needed, Ordering::Relaxed);
+        if available < needed {
             self.check(group, flows);
         }
     }
 
     /// The open flows of the busier IP version at the last check, and their limit.
     pub(crate) fn usage(&self) -> [(&'static str, (u64, u64)); 2] {
-        let open = |group| u64::from(self.groups[group as usize].open.load(Ordering::Relaxed));
         let limits = lock(&self.limits);
-        [
-            (
-                "flows",
-                (open(Group::Flows4).max(open(Group::Flows6)), sizes::max_flows(&limits).into()),
-            ),
-            ("nat", (open(Group::Nat4).max(open(Group::Nat6)), limits.nat.into())),
-        ]
+        let flows = self.open_flows(Group::Flows4).max(self.open_flows(Group::Flows6));
+        let nat = self.open_flows(Group::Nat4).max(self.open_flows(Group::Nat6));
+        [("flows", (flows, sizes::max_flows(&limits).into())), ("nat", (nat, limits.nat.into()))]
+    }
+
+    fn open_flows(&self, group: Group) -> u64 {
+        self.groups[group as usize].open.load(Ordering::Relaxed).into()
     }
 
     fn check(&self, group: Group, incoming: u32) {
         let load = &mut lock(&self.groups[group as usize].load);
         let result = self.resize(group, incoming, load);
+
         if let Err(error) = &result {
             if !load.has_failed {
-                let (table, error) = (self.of(group)[0].spec.name, chain(error));
+                let table = self.of(group)[0].spec.name;
+                let error = chain(error);
                 warn!(table, %error, "failed to grow a flow table, so new flows may evict old ones; raise the memory limit");
             }
             let _ = self.set_budget(group, Budget::default(), u32::MAX);
             let _ = self.cache.pause();
         }
+
         load.has_failed = result.is_err();
     }
 
@@ -285,8 +304,12 @@ impl FlowTables {
         let pins = pins.as_deref();
         let started = concurrently(&growing, |(table, size)| table.begin_resize(*size, pins));
         let granted = started.and_then(|()| self.grant(group, &limits, counted, demand));
-        concurrently(&growing, |(table, _)| table.finish_resize(pins)).and(granted)?;
-        if let Some((table, entries)) = growing.first().filter(|_| demand.total() > 0) {
+        concurrently(&growing, |(table, _)| table.finish_resize(pins))?;
+        granted?;
+
+        if demand.total() > 0
+            && let Some((table, entries)) = growing.first()
+        {
             info!(table = table.spec.name, entries, "grew a flow table");
         }
 
@@ -358,7 +381,7 @@ impl FlowTables {
         }
 
         *until = Some(now);
-        if self.groups[V::FLOWS as usize].open.load(Ordering::Relaxed) == 0 {
+        if self.open_flows(V::FLOWS) == 0 {
             return Ok(());
         }
 
@@ -402,8 +425,10 @@ impl FlowTables {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
         let new = self.new_flows(group)?;
+
         let begun = load.counted.replace(new.count).and_then(|count| new.beyond(count));
         let recent = load.recent.add(begun.unwrap_or(0), Instant::now());
+
         let is_exhausted = budget.is_limited != 0 && new.beyond(budget.limit).is_some();
         Ok(if is_exhausted { u32::MAX } else { recent })
     }
@@ -454,6 +479,7 @@ impl FlowTables {
         // A check reads whole tables, and is useless before they could need to grow.
         let until_growth = sizes::max_load(capacity).saturating_sub(flows);
         let step = until_growth.max(capacity / CHECKS);
+
         let count = self.new_flows(group)?.count;
         let budget = Budget {
             threshold: count.wrapping_add(step.min(remaining)),
@@ -522,11 +548,18 @@ fn concurrently<T: Copy + Send>(
 ) -> Result<(), SysError> {
     let step = &step;
     thread::scope(|scope| {
-        let spawn = |item| (item, thread::Builder::new().spawn_scoped(scope, move || step(item)));
-        let threads: Vec<_> = items.into_iter().map(spawn).collect();
-        threads.into_iter().try_for_each(|(item, thread)| match thread {
-            Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
-            Err(_) => step(item),
-        })
+        let mut threads = Vec::new();
+        for item in items {
+            let thread = thread::Builder::new().spawn_scoped(scope, move || step(item));
+            threads.push((item, thread));
+        }
+
+        for (item, thread) in threads {
+            match thread {
+                Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic))?,
+                Err(_) => step(item)?,
+            }
+        }
+        Ok(())
     })
 }

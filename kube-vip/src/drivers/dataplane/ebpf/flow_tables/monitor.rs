@@ -26,9 +26,11 @@ pub(crate) struct Monitor(Option<(PipeWriter, JoinHandle<()>)>);
 
 impl Monitor {
     pub(crate) fn start(tables: &Arc<FlowTables>) -> anyhow::Result<Self> {
-        let ring =
-            RingBuf::try_from(Map::RingBuf(MapData::from_fd(tables.low_budgets.try_clone()?)?))?;
-        let ((stopped, stop), tables) = (pipe()?, Arc::clone(tables));
+        let low_budgets = MapData::from_fd(tables.low_budgets.try_clone()?)?;
+        let ring = RingBuf::try_from(Map::RingBuf(low_budgets))?;
+        let (stopped, stop) = pipe()?;
+
+        let tables = Arc::clone(tables);
         let thread = thread::Builder::new()
             .name("flow-tables".to_owned())
             .spawn(move || run(&tables, ring, &stopped))?;
@@ -48,30 +50,29 @@ impl Drop for Monitor {
 fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
     let mut due = Instant::now();
     let mut last_cost = Duration::ZERO;
+
     thread::scope(|scope| {
         loop {
             let mut sources = [stopped.as_fd(), tables.low_budgets.as_fd()]
                 .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-            let timeout = due
-                .saturating_duration_since(Instant::now())
-                .try_into()
-                .unwrap_or(PollTimeout::MAX);
+            let remaining = due.saturating_duration_since(Instant::now());
+            let timeout = remaining.try_into().unwrap_or(PollTimeout::MAX);
             let is_due = poll(&mut sources, timeout) == Ok(0) || due <= Instant::now();
             if sources[0].any() == Some(true) {
                 return;
             }
+
             while let Some(record) = ring.next() {
-                let Some(&group) =
-                    sys::read(&record).and_then(|index: u32| Group::ALL.get(index as usize))
-                else {
-                    continue;
-                };
+                let Some(index) = sys::read::<u32>(&record) else { continue };
+                let Some(&group) = Group::ALL.get(index as usize) else { continue };
+
                 // One group's growth must not delay another's.
                 let check = move || tables.check(group, 0);
                 if thread::Builder::new().spawn_scoped(scope, check).is_err() {
                     check();
                 }
             }
+
             if is_due {
                 let (_, cost) = timed(|| Group::ALL.map(|group| tables.check(group, 0)));
 

@@ -56,6 +56,7 @@ impl FlowTables {
             *lull = None;
             return Ok(false);
         }
+
         if lull.is_none() {
             *lull = Some(Lull::begin(self.untimed(group))?);
         }
@@ -146,8 +147,11 @@ impl FlowTables {
 
         // A flow may be active in one direction only, like a stream that answers a single request.
         table.remove_if(|key, record| {
-            is_abandoned(key, record)
-                && flows.opposite_half(key, record).is_none_or(|(key, it)| is_abandoned(&key, &it))
+            if !is_abandoned(key, record) {
+                return false;
+            }
+            let opposite = flows.opposite_half(key, record);
+            opposite.is_none_or(|(key, record)| is_abandoned(&key, &record))
         })
     }
 }

@@ -71,6 +71,7 @@ pub(crate) fn entries(group: Group, spec: Spec, limits: &Limits, flows: u32) -> 
         Group::Rates => RATES,
         Group::Fragments => FRAGMENTS as u32,
     };
+
     let mut capacity = if limits.grows { initial(group) } else { limit };
     while capacity < limit && flows > max_load(capacity) {
         capacity = capacity.saturating_mul(if capacity < SMALL { 4 } else { 2 });

@@ -116,7 +116,8 @@ impl<V: Version> Subject for LocalFlows<'_, V> {
         } else if self.is_idle(last_used) {
             // Replies alone keep a session alive too.
             if let Ok(Some(origin)) = self.reply(key, endpoint) {
-                last_used = V::server(&origin).1;
+                let (_, last_reply) = V::server(&origin);
+                last_used = last_reply;
             }
             if self.is_idle(last_used) { Class::Expired } else { Class::Session }
         } else if flags & LASTING != 0 {
@@ -162,6 +163,7 @@ impl<V: Version> Subject for NatFlows<'_, V> {
         let direction = V::direction(value);
         let state = direction.state;
         let last_used = direction.seen.min(self.now);
+
         let mut flow = ip_version::flow::<V>(key);
         if direction.flags & nat::REPLY != 0 {
             flow = Flow { client: direction.destination, vip: direction.source, ..flow };

@@ -58,11 +58,13 @@ impl FlowTable {
     }
 
     pub(crate) fn lookup<K: Pod, V: Pod + Default>(&self, key: &K) -> Result<Option<V>, SysError> {
-        self.maps()
-            .all()
-            .rev()
-            .find_map(|map| sys::lookup(map, self.spec.name, key).transpose())
-            .transpose()
+        let maps = self.maps();
+        for map in maps.all().rev() {
+            if let Some(value) = sys::lookup(map, self.spec.name, key)? {
+                return Ok(Some(value));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns false if the key exists.
@@ -71,8 +73,10 @@ impl FlowTable {
         key: &K,
         value: &V,
     ) -> Result<bool, SysError> {
-        let is_new = self.lookup::<K, V>(key)?.is_none();
-        Ok(is_new && sys::insert(self.maps().current.map().as_fd(), self.spec.name, key, value)?)
+        if self.lookup::<K, V>(key)?.is_some() {
+            return Ok(false);
+        }
+        sys::insert(self.maps().current.map().as_fd(), self.spec.name, key, value)
     }
 
     pub(crate) fn update<K: Pod, V: Pod>(&self, key: &K, value: &V) -> Result<(), SysError> {
@@ -156,12 +160,8 @@ impl FlowTable {
         slots: [u32; N],
         maps: [&RawMap; N],
     ) -> Result<(), SysError> {
-        sys::update_batch(
-            self.outer.as_fd(),
-            self.spec.outer,
-            &slots,
-            &maps.map(|it| sys::fd_number(it.map().as_fd())),
-        )
+        let fds = maps.map(|map| sys::fd_number(map.map().as_fd()));
+        sys::update_batch(self.outer.as_fd(), self.spec.outer, &slots, &fds)
     }
 
     /// Makes the table available to newly loaded programs.
@@ -175,20 +175,19 @@ impl FlowTable {
     /// Directs new entries to a new map. [`finish_resize`](Self::finish_resize) must follow.
     pub(super) fn begin_resize(&self, entries: u32, pins: Option<&Path>) -> Result<(), SysError> {
         let what = self.spec.name;
-        let map = MapTemplate::of(self.current().map().as_fd(), what)?
-            .create(entries, sys::Length::One)?;
+        let template = MapTemplate::of(self.current().map().as_fd(), what)?;
+        let map = template.create(entries, sys::Length::One)?;
+
         if let Some(pins) = pins {
-            sys::pin(&self.new_pin(pins), map.as_fd()).map_err(|source| SysError {
-                call: "BPF_OBJ_PIN",
-                what,
-                source,
-            })?;
+            let error = |source| SysError { call: "BPF_OBJ_PIN", what, source };
+            sys::pin(&self.new_pin(pins), map.as_fd()).map_err(error)?;
         }
         self.switch_to(RawMap::of(map, what)?)
     }
 
     fn switch_to(&self, new: RawMap) -> Result<(), SysError> {
-        let (old, new) = (self.current(), Arc::new(new));
+        let old = self.current();
+        let new = Arc::new(new);
         self.set_maps(Generations { current: Arc::clone(&new), previous: Some(Arc::clone(&old)) });
         self.set_slots([PREVIOUS, CURRENT], [&old, &new])
     }
@@ -198,32 +197,31 @@ impl FlowTable {
         let Generations { current, previous: Some(previous) } = self.maps().clone() else {
             return Ok(());
         };
-        let length = previous.info.key_size as usize;
+
+        let key_size = previous.info.key_size as usize;
         previous.read(|keys, _| {
-            keys.chunks(length).try_for_each(|key| copy(key, &previous, &current))
+            keys.chunks(key_size).try_for_each(|key| copy(key, &previous, &current))
         })?;
+
         // A program may have missed an entry in the current map, and be about to try the previous one.
         self.set_slots([CURRENT], [&current])?;
+
         if let Some(pins) = pins {
             let what = self.spec.name;
-            std::fs::rename(self.new_pin(pins), pins.join(what)).map_err(|source| SysError {
-                call: "rename",
-                what,
-                source,
-            })?;
+            let error = |source| SysError { call: "rename", what, source };
+            std::fs::rename(self.new_pin(pins), pins.join(what)).map_err(error)?;
         }
+
         self.set_maps(Generations { current, previous: None });
         sys::remove(self.outer.as_fd(), self.spec.outer, &PREVIOUS)
     }
 
     /// Completes a growth during which the previous agent exited.
     pub(super) fn recover(spec: Spec, pins: &Path) -> Result<(), SysError> {
-        let [Ok(outer), Ok(map)] =
-            [spec.outer, spec.name].map(|name| sys::open_pinned(&pins.join(name)))
-        else {
-            return Ok(());
-        };
+        let Ok(outer) = sys::open_pinned(&pins.join(spec.outer)) else { return Ok(()) };
+        let Ok(map) = sys::open_pinned(&pins.join(spec.name)) else { return Ok(()) };
         let table = Self::new(spec, outer, map)?;
+
         if let Ok(new) = RawMap::open_pinned(&table.new_pin(pins), spec.name) {
             table.switch_to(new)?;
             table.finish_resize(Some(pins))?;
@@ -244,9 +242,14 @@ fn copy(key: &[u8], from: &RawMap, to: &RawMap) -> Result<(), SysError> {
     if !to.insert(key, &value)? {
         return Ok(());
     }
+
     let latest = from.get(key)?;
     if latest.as_ref() == Some(&value) || to.get(key)? != Some(value) {
         return Ok(());
     }
-    latest.map_or_else(|| to.remove(key), |latest| to.write(key, &latest))
+
+    match latest {
+        Some(latest) => to.write(key, &latest),
+        None => to.remove(key),
+    }
 }

@@ -15,8 +15,8 @@ pub(crate) struct Conversion {
 struct Part {
     /// The source offset, destination offset and length of each field.
     moves: Vec<(usize, usize, usize)>,
-    old: usize,
-    new: usize,
+    old_size: usize,
+    new_size: usize,
 }
 
 /// An incompatibility between two layouts.
@@ -35,19 +35,15 @@ pub(crate) enum ConversionError {
 impl Conversion {
     /// Plans the conversion. Each layout comes with the key and value sizes that the kernel reports, in bytes.
     pub(crate) fn new(
-        (old, old_sizes): (&Elements, [usize; 2]),
-        (new, new_sizes): (&Elements, [usize; 2]),
+        (old, [old_key_size, old_value_size]): (&Elements, [usize; 2]),
+        (new, [new_key_size, new_value_size]): (&Elements, [usize; 2]),
     ) -> Result<Self, ConversionError> {
-        let only = |these: &[Field], those: &[Field]| {
-            let found =
-                these.iter().find(|field| !is_pad(field) && find(those, &field.name).is_none());
-            found.map_or(Ok(()), |field| Err(ConversionError::Key(field.name.clone())))
-        };
-        only(&old.key, &new.key)?;
-        only(&new.key, &old.key)?;
+        check_key_fields(&old.key, &new.key)?;
+        check_key_fields(&new.key, &old.key)?;
+
         Ok(Self {
-            key: Part::new((&old.key, old_sizes[0]), (&new.key, new_sizes[0]))?,
-            value: Part::new((&old.value, old_sizes[1]), (&new.value, new_sizes[1]))?,
+            key: Part::new(&old.key, old_key_size, &new.key, new_key_size)?,
+            value: Part::new(&old.value, old_value_size, &new.value, new_value_size)?,
         })
     }
 
@@ -64,8 +60,10 @@ impl Conversion {
 
 impl Part {
     fn new(
-        (old, from): (&[Field], usize),
-        (new, to): (&[Field], usize),
+        old: &[Field],
+        old_size: usize,
+        new: &[Field],
+        new_size: usize,
     ) -> Result<Self, ConversionError> {
         let mut moves = Vec::new();
         for field in new.iter().filter(|field| !is_pad(field)) {
@@ -73,25 +71,41 @@ impl Part {
             if before.size != field.size {
                 return Err(ConversionError::Size(field.name.clone()));
             }
-            let ends = |field: &Field| field.at.checked_add(field.size);
-            let inside = |field, size| ends(field).is_some_and(|end| end <= size);
-            if !inside(before, from) || !inside(field, to) {
+            if !fits(before, old_size) || !fits(field, new_size) {
                 return Err(ConversionError::Outside(field.name.clone()));
             }
+
             moves.push((before.at, field.at, field.size));
         }
-        Ok(Self { moves, old: from, new: to })
+        Ok(Self { moves, old_size, new_size })
     }
 
     fn convert(&self, old: &[u8]) -> Vec<u8> {
-        let mut all = vec![0; old.len() / self.old * self.new];
-        for (old, new) in old.chunks_exact(self.old).zip(all.chunks_exact_mut(self.new)) {
-            for (from, to, length) in &self.moves {
-                new[*to..to + length].copy_from_slice(&old[*from..from + length]);
+        let mut converted = vec![0; old.len() / self.old_size * self.new_size];
+        let sources = old.chunks_exact(self.old_size);
+        let destinations = converted.chunks_exact_mut(self.new_size);
+
+        for (source, destination) in sources.zip(destinations) {
+            for &(from, to, length) in &self.moves {
+                destination[to..to + length].copy_from_slice(&source[from..from + length]);
             }
         }
-        all
+        converted
     }
+}
+
+/// Fails if one of `fields` is not among `others`.
+fn check_key_fields(fields: &[Field], others: &[Field]) -> Result<(), ConversionError> {
+    for field in fields {
+        if !is_pad(field) && find(others, &field.name).is_none() {
+            return Err(ConversionError::Key(field.name.clone()));
+        }
+    }
+    Ok(())
+}
+
+fn fits(field: &Field, size: usize) -> bool {
+    field.at.checked_add(field.size).is_some_and(|end| end <= size)
 }
 
 fn find<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {

@@ -44,10 +44,12 @@ impl Layout {
         let mut maps = BTreeMap::<String, Elements>::new();
         for line in text.lines() {
             let mut words = line.splitn(5, ' ');
-            let (map, part) = (words.next()?, words.next()?);
-            let mut number = || words.next()?.parse().ok();
-            let (at, size) = (number()?, number()?);
+            let map = words.next()?;
+            let part = words.next()?;
+            let at = words.next()?.parse().ok()?;
+            let size = words.next()?.parse().ok()?;
             let field = Field { name: words.next()?.to_owned(), at, size };
+
             let elements = maps.entry(map.to_owned()).or_default();
             match part {
                 "key" => elements.key.push(field),

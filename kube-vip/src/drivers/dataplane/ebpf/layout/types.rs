@@ -26,6 +26,41 @@ struct Member {
     at: usize,
 }
 
+impl Type {
+    fn read(btf: &Btf<'_>, record: &Record) -> Option<Self> {
+        let size = record.size_or_type as usize;
+        match record.kind {
+            kind::INT | kind::ENUM | kind::ENUM64 => Some(Self::Number { size }),
+            kind::ARRAY => {
+                let element = btf.word(record.data)?;
+                let length = btf.word(record.data + 8)? as usize;
+                Some(Self::Array { element, length })
+            }
+            kind::STRUCT | kind::UNION => {
+                let members = (0..record.count).map(|index| Member::read(btf, record, index));
+                Some(Self::Composite { size, members: members.collect::<Option<_>>()? })
+            }
+            _ => Some(Self::Other),
+        }
+    }
+}
+
+impl Member {
+    fn read(btf: &Btf<'_>, record: &Record, index: usize) -> Option<Self> {
+        // `struct btf_member`: a name, a type and an offset in bits.
+        let start = record.data + 12 * index;
+        let name = btf.word(start)?;
+        let of = btf.word(start + 4)?;
+        let mut bits = btf.word(start + 8)?;
+
+        // With `kind_flag`, the high byte is a bitfield's width. The maps have no bitfields.
+        if record.kind_flag {
+            bits &= 0x00ff_ffff;
+        }
+        Some(Self { name, of, at: bits as usize / 8 })
+    }
+}
+
 /// Limits nesting, so that a recursive type cannot loop.
 const DEPTH: usize = 16;
 
@@ -36,28 +71,8 @@ impl<'a> Types<'a> {
     }
 
     fn read(btf: Btf<'a>) -> Option<Self> {
-        let read = |record: &Record| {
-            let size = record.size_or_type as usize;
-            let member = |n: usize| {
-                let at = record.data + 12 * n;
-                // With `kind_flag`, the high byte is a bitfield's width. The maps have no bitfields.
-                let place = btf.word(at + 8)? & if record.kind_flag { 0x00ff_ffff } else { !0 };
-                Some(Member { name: btf.word(at)?, of: btf.word(at + 4)?, at: place as usize / 8 })
-            };
-            Some(match record.kind {
-                kind::INT | kind::ENUM | kind::ENUM64 => Type::Number { size },
-                kind::ARRAY => Type::Array {
-                    element: btf.word(record.data)?,
-                    length: btf.word(record.data + 8)? as usize,
-                },
-                kind::STRUCT | kind::UNION => Type::Composite {
-                    size,
-                    members: (0..record.count).map(member).collect::<Option<_>>()?,
-                },
-                _ => Type::Other,
-            })
-        };
-        let types = btf.records.iter().map(read).collect::<Option<_>>()?;
+        let types =
+            btf.records.iter().map(|record| Type::read(&btf, record)).collect::<Option<_>>()?;
         Some(Self { types, btf })
     }
 
@@ -77,12 +92,14 @@ impl<'a> Types<'a> {
             to.push(Field { name: name.to_owned(), at, size: self.size(of, depth)? });
             return Some(());
         };
+
         let depth = depth.checked_sub(1)?;
-        members.iter().try_for_each(|member| {
+        for member in members {
             let own = self.btf.name(member.name)?;
             let name = if name.is_empty() { own.to_owned() } else { format!("{name}.{own}") };
-            self.add(member.of, &name, at + member.at, depth, to)
-        })
+            self.add(member.of, &name, at + member.at, depth, to)?;
+        }
+        Some(())
     }
 
     fn size(&self, of: u32, depth: usize) -> Option<usize> {

@@ -42,11 +42,9 @@ pub(super) fn get<V: Version>(
     servers: &Servers<'_>,
     key: &V::Tuple,
 ) -> Result<Option<(Flow, SocketAddr, u32)>, SysError> {
-    let found = map.lookup::<_, V::Endpoint>(key)?;
-    Ok(found.and_then(|endpoint| {
-        let (server, since) = servers.of::<V>(&endpoint)?;
-        Some((flow::<V>(key), server, since))
-    }))
+    let Some(endpoint) = map.lookup::<_, V::Endpoint>(key)? else { return Ok(None) };
+    let Some((server, since)) = servers.of::<V>(&endpoint) else { return Ok(None) };
+    Ok(Some((flow::<V>(key), server, since)))
 }
 
 pub(super) fn all<V: Version>(
@@ -65,45 +63,53 @@ pub(super) fn all<V: Version>(
 
 pub(super) fn put_strays<'a, V: Version>(
     tables: &FlowTables,
-    strays: &FlowTable,
-    reported: impl Iterator<Item = &'a Recorded>,
+    reported: impl Iterator<Item = &'a Recorded> + Clone,
     node: u32,
 ) -> Result<Vec<Recorded>, SysError> {
-    let flows = tables.established::<V>();
-    let (mut keys, mut values, mut newer) = (Vec::new(), Vec::new(), Vec::new());
-    for Recorded { flow, since } in reported {
+    tables.reserve(V::STRAYS, reported.clone().count() as u32);
+
+    let mut keys = Vec::new();
+    let mut values = Vec::new();
+    let mut newer = Vec::new();
+    for &Recorded { flow, since } in reported {
         let key = V::tuple(flow.client, flow.vip, flow.protocol);
-        let (here, other) = conflicting_flows::<V>(flows, strays, &key, node)?;
-        let last = here.max(other).unwrap_or(0);
-        if is_newer(last, *since) {
-            newer.push(Recorded { flow: *flow, since: last });
+        let (local, remote) = conflicting_flows::<V>(tables, &key, node)?;
+
+        let latest = local.max(remote).unwrap_or(0);
+        if is_newer(latest, since) {
+            newer.push(Recorded { flow, since: latest });
             continue;
         }
-        if here.is_some_and(|here| is_newer(*since, here)) {
-            flows.remove(&key)?;
+
+        if local.is_some_and(|local| is_newer(since, local)) {
+            tables.established::<V>().remove(&key)?;
             tables.cache.pause()?;
         }
         keys.push(key);
-        values.push(Stray { node, since: *since });
+        values.push(Stray { node, since });
     }
-    strays.update_batch(&keys, &values)?;
+
+    tables.strays::<V>().update_batch(&keys, &values)?;
     Ok(newer)
 }
 
 pub(super) fn offer_stray<V: Version>(
-    flows: &FlowTable,
-    strays: &FlowTable,
+    tables: &FlowTables,
     reported: &Recorded,
     node: u32,
 ) -> Result<(Put, Option<Recorded>), SysError> {
+    tables.reserve(V::STRAYS, 1);
+
     let Recorded { flow, since } = *reported;
     let key = V::tuple(flow.client, flow.vip, flow.protocol);
-    let (here, other) = conflicting_flows::<V>(flows, strays, &key, node)?;
-    if let Some(last) = here.max(other) {
-        return Ok((Put::Kept, is_newer(last, since).then_some(Recorded { flow, since: last })));
+    let (local, remote) = conflicting_flows::<V>(tables, &key, node)?;
+    if let Some(latest) = local.max(remote) {
+        let newer = is_newer(latest, since).then_some(Recorded { flow, since: latest });
+        return Ok((Put::Kept, newer));
     }
+
     // Without a start time, any other host's report overrides this entry.
-    strays.update(&key, &Stray { node, since: 0 })?;
+    tables.strays::<V>().update(&key, &Stray { node, since: 0 })?;
     Ok((Put::Written, None))
 }
 
@@ -175,12 +181,14 @@ pub(super) fn may_be_open<V: Version>(tables: &FlowTables, flow: &Flow) -> Resul
 
 /// The start times of conflicting flows with the same key: a local one, and one on a host other than `node`.
 fn conflicting_flows<V: Version>(
-    flows: &FlowTable,
-    strays: &FlowTable,
+    tables: &FlowTables,
     key: &V::Tuple,
     node: u32,
 ) -> Result<(Option<u32>, Option<u32>), SysError> {
-    let here = flows.lookup::<_, V::Endpoint>(key)?;
-    let other = strays.lookup::<_, Stray>(key)?;
-    Ok((here.and_then(|it| V::since(&it)), other.filter(|it| it.node != node).map(|it| it.since)))
+    let endpoint = tables.established::<V>().lookup::<_, V::Endpoint>(key)?;
+    let stray = tables.strays::<V>().lookup::<_, Stray>(key)?;
+
+    let local = endpoint.and_then(|endpoint| V::since(&endpoint));
+    let remote = stray.filter(|stray| stray.node != node).map(|stray| stray.since);
+    Ok((local, remote))
 }

@@ -157,13 +157,15 @@ version!(V6, Tuple6, Nat6, Endpoint6, Flows6, Strays6, V6, |ip, port| SocketAddr
 /// The key of a flow's reply record.
 pub(crate) fn reply_key<V: Version>(flow: &V::Tuple, endpoint: &V::Endpoint) -> V::Tuple {
     let (client, _, protocol) = V::parts(flow);
-    V::tuple(V::server(endpoint).0, V::client(endpoint, client), protocol)
+    let (server, _) = V::server(endpoint);
+    V::tuple(server, V::client(endpoint, client), protocol)
 }
 
 /// The key of the flow that a reply record belongs to.
 pub(crate) fn flow_key<V: Version>(reply: &V::Tuple, origin: &V::Endpoint) -> V::Tuple {
     let (_, client, protocol) = V::parts(reply);
-    V::tuple(V::client(origin, client), V::server(origin).0, protocol)
+    let (vip, _) = V::server(origin);
+    V::tuple(V::client(origin, client), vip, protocol)
 }
 
 pub(crate) fn flow<V: Version>(key: &V::Tuple) -> Flow {
@@ -180,9 +182,12 @@ pub(super) fn link(direction: &Direction) -> Option<Link> {
 }
 
 pub(super) fn words(link: &Link) -> [u32; 3] {
-    let (Mac(t), Mac(o)) = (link.there, link.own);
-    [[t[0], t[1], t[2], t[3]], [t[4], t[5], o[0], o[1]], [o[2], o[3], o[4], o[5]]]
-        .map(u32::from_ne_bytes)
+    let Link { there: Mac(there), own: Mac(own), .. } = *link;
+    [
+        u32::from_ne_bytes([there[0], there[1], there[2], there[3]]),
+        u32::from_ne_bytes([there[4], there[5], own[0], own[1]]),
+        u32::from_ne_bytes([own[2], own[3], own[4], own[5]]),
+    ]
 }
 
 #[cfg(test)]

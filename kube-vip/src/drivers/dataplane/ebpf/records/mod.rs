@@ -158,9 +158,9 @@ impl Records {
         &self.tables.of(group)[0]
     }
 
-    /// The table, with room for more `flows`.
-    fn reserved(&self, group: Group, flows: usize) -> &FlowTable {
-        self.tables.reserve(group, flows as u32);
+    /// The table, with room for one more flow.
+    fn reserved(&self, group: Group) -> &FlowTable {
+        self.tables.reserve(group, 1);
         self.table(group)
     }
 
@@ -191,16 +191,17 @@ impl Records {
     /// Writes a NAT flow. With `keeps`, an existing entry takes precedence.
     pub fn put_translation(&self, to: &Translation, keeps: bool) -> Result<Put, SysError> {
         match to.server.ip() {
-            IpAddr::V4(_) => nat::put::<V4>(self.reserved(Group::Nat4, 1), to, keeps),
-            IpAddr::V6(_) => nat::put::<V6>(self.reserved(Group::Nat6, 1), to, keeps),
+            IpAddr::V4(_) => nat::put::<V4>(self.reserved(Group::Nat4), to, keeps),
+            IpAddr::V6(_) => nat::put::<V6>(self.reserved(Group::Nat6), to, keeps),
         }
     }
 
     /// Updates the next hop of NAT replies to these clients. If a client's flag marks it as routed, all flows that
     /// shared its old next hop move too. Returns the number of changed flows.
     pub fn lead_back(&self, ways: &BTreeMap<IpAddr, (Link, bool)>) -> Result<usize, SysError> {
-        Ok(nat::update_client_next_hops::<V4>(self.table(Group::Nat4), ways)?
-            + nat::update_client_next_hops::<V6>(self.table(Group::Nat6), ways)?)
+        let ipv4 = nat::update_client_next_hops::<V4>(self.table(Group::Nat4), ways)?;
+        let ipv6 = nat::update_client_next_hops::<V6>(self.table(Group::Nat6), ways)?;
+        Ok(ipv4 + ipv6)
     }
 
     /// Visits the open flows to local backends.
@@ -230,17 +231,18 @@ impl Records {
         delivered: bool,
         mut each: impl FnMut(&Flow, SocketAddr, u32),
     ) -> Result<(), SysError> {
-        let servers = Servers::new(&self.backends);
-        match delivered {
-            true => {
-                flows::all::<V4>(self.table(Group::Flows4), &servers, &mut each)?;
-                flows::all::<V6>(self.table(Group::Flows6), &servers, &mut each)
-            }
-            false => self.translations(|some| {
-                some.iter().for_each(|it| each(&it.flow, it.server, it.seen));
-                true
-            }),
+        if delivered {
+            let servers = Servers::new(&self.backends);
+            flows::all::<V4>(self.table(Group::Flows4), &servers, &mut each)?;
+            return flows::all::<V6>(self.table(Group::Flows6), &servers, &mut each);
         }
+
+        self.translations(|batch| {
+            for translation in &batch {
+                each(&translation.flow, translation.server, translation.seen);
+            }
+            true
+        })
     }
 
     /// Like [`Self::visits`], for half-open flows. Records of replies appear as flows from their backend.
@@ -256,19 +258,11 @@ impl Records {
     /// Stores the flows reported by the peer at index `node` of `NODES`. Clients reuse ports, so an older local flow
     /// with the same key is removed. Returns the known flows that are newer than the peer's, and so supersede them.
     pub fn put_strays(&self, reported: &[Recorded], node: u32) -> Result<Vec<Recorded>, SysError> {
-        let of = |v4| reported.iter().filter(move |it| it.flow.vip.is_ipv4() == v4);
-        let mut newer = flows::put_strays::<V4>(
-            &self.tables,
-            self.reserved(Group::Strays4, of(true).count()),
-            of(true),
-            node,
-        )?;
-        newer.extend(flows::put_strays::<V6>(
-            &self.tables,
-            self.reserved(Group::Strays6, of(false).count()),
-            of(false),
-            node,
-        )?);
+        let ipv4 = reported.iter().filter(|record| record.flow.vip.is_ipv4());
+        let ipv6 = reported.iter().filter(|record| record.flow.vip.is_ipv6());
+
+        let mut newer = flows::put_strays::<V4>(&self.tables, ipv4, node)?;
+        newer.extend(flows::put_strays::<V6>(&self.tables, ipv6, node)?);
         Ok(newer)
     }
 
@@ -280,18 +274,8 @@ impl Records {
         node: u32,
     ) -> Result<(Put, Option<Recorded>), SysError> {
         match reported.flow.vip.ip() {
-            IpAddr::V4(_) => flows::offer_stray::<V4>(
-                self.table(Group::Flows4),
-                self.reserved(Group::Strays4, 1),
-                reported,
-                node,
-            ),
-            IpAddr::V6(_) => flows::offer_stray::<V6>(
-                self.table(Group::Flows6),
-                self.reserved(Group::Strays6, 1),
-                reported,
-                node,
-            ),
+            IpAddr::V4(_) => flows::offer_stray::<V4>(&self.tables, reported, node),
+            IpAddr::V6(_) => flows::offer_stray::<V6>(&self.tables, reported, node),
         }
     }
 
@@ -353,13 +337,14 @@ impl Records {
 
     /// The number of NAT changes lost because the ring buffer was full.
     pub fn untold(&self) -> u64 {
-        let count = || {
-            let data = MapData::from_fd(self.stats.try_clone().ok()?).ok()?;
-            let stats: PerCpuArray<_, Count> = Map::PerCpuArray(data).try_into().ok()?;
-            let values = stats.get(&(Reason::NatUntold as u32), 0).ok()?;
-            Some(values.iter().map(|count| count.packets).sum())
-        };
-        count().unwrap_or(0)
+        self.counter(Reason::NatUntold).unwrap_or(0)
+    }
+
+    fn counter(&self, reason: Reason) -> Option<u64> {
+        let data = MapData::from_fd(self.stats.try_clone().ok()?).ok()?;
+        let stats: PerCpuArray<_, Count> = Map::PerCpuArray(data).try_into().ok()?;
+        let per_cpu = stats.get(&(reason as u32), 0).ok()?;
+        Some(per_cpu.iter().map(|count| count.packets).sum())
     }
 }
 

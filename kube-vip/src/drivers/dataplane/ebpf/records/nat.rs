@@ -14,42 +14,49 @@ pub(super) fn get<V: Version>(
     map: &FlowTable,
     key: &V::Tuple,
 ) -> Result<Option<Translation>, SysError> {
-    let read = |key: &V::Tuple| map.lookup::<_, V::Nat>(key);
-    let Some(nat) = read(key)? else { return Ok(None) };
-    let (direction, protocol) = (V::direction(&nat), V::parts(key).2);
+    let Some(direction) = lookup::<V>(map, key)? else { return Ok(None) };
     if direction.flags & REPLY == 0 {
         return assemble::<V>(map, key, &direction);
     }
-    let key = V::tuple(direction.destination, direction.source, protocol);
-    let Some(nat) = read(&key)? else { return Ok(None) };
-    assemble::<V>(map, &key, &V::direction(&nat))
+
+    let (.., protocol) = V::parts(key);
+    let forward_key = V::tuple(direction.destination, direction.source, protocol);
+    let Some(forward) = lookup::<V>(map, &forward_key)? else { return Ok(None) };
+    assemble::<V>(map, &forward_key, &forward)
+}
+
+fn lookup<V: Version>(map: &FlowTable, key: &V::Tuple) -> Result<Option<Direction>, SysError> {
+    let entry = map.lookup::<_, V::Nat>(key)?;
+    Ok(entry.map(|entry| V::direction(&entry)))
 }
 
 /// Assembles both directions of a flow from its client-to-backend entry.
 fn assemble<V: Version>(
     map: &FlowTable,
     key: &V::Tuple,
-    there: &Direction,
+    forward: &Direction,
 ) -> Result<Option<Translation>, SysError> {
     let flow = flow::<V>(key);
-    if there.flags & REPLY != 0 || there.source.ip() != flow.vip.ip() {
+    if forward.flags & REPLY != 0 || forward.source.ip() != flow.vip.ip() {
         return Ok(None);
     }
-    let back = V::tuple(there.destination, there.source, flow.protocol);
-    let back = map.lookup::<_, V::Nat>(&back)?;
-    let back = back.map(|nat| V::direction(&nat));
+
+    let reply_key = V::tuple(forward.destination, forward.source, flow.protocol);
+    let Some(reply) = lookup::<V>(map, &reply_key)? else { return Ok(None) };
     // Another connection may have reused the reply entry.
-    let back = back.filter(|back| back.destination == flow.client && back.source == flow.vip);
-    let Some(back) = back else { return Ok(None) };
+    if reply.destination != flow.client || reply.source != flow.vip {
+        return Ok(None);
+    }
+
     Ok(Some(Translation {
         flow,
-        port: there.source.port(),
-        server: there.destination,
-        backend: there.backend,
-        state: there.state,
-        seen: there.seen,
-        to_client: link(&back),
-        to_server: link(there),
+        port: forward.source.port(),
+        server: forward.destination,
+        backend: forward.backend,
+        state: forward.state,
+        seen: forward.seen,
+        to_client: link(&reply),
+        to_server: link(forward),
     }))
 }
 
@@ -58,21 +65,25 @@ pub(super) fn all<V: Version>(
     wanted: &mut bool,
     each: &mut impl FnMut(Vec<Translation>) -> bool,
 ) -> Result<(), SysError> {
-    let mut failed = Ok(());
+    let mut result = Ok(());
     map.read_batches(|keys: &[V::Tuple], values: &[V::Nat]| {
         if !*wanted {
             return;
         }
-        let mut some = Vec::new();
+
+        let mut batch = Vec::new();
         for (key, nat) in keys.iter().zip(values) {
             match assemble::<V>(map, key, &V::direction(nat)) {
-                Ok(assemble) => some.extend(assemble),
-                Err(error) => failed = Err(error),
+                Ok(translation) => batch.extend(translation),
+                Err(error) => result = Err(error),
             }
         }
-        *wanted = some.is_empty() || each(some);
+
+        if !batch.is_empty() {
+            *wanted = each(batch);
+        }
     })?;
-    failed
+    result
 }
 
 /// Updates a known flow if a peer reports a later connection state.
@@ -81,9 +92,9 @@ fn advance_state<V: Version>(
     known: &Translation,
     to: &Translation,
 ) -> Result<Put, SysError> {
-    let same = (known.port, known.server) == (to.port, to.server);
-    let further = known.state != to.state && known.state & to.state == known.state;
-    if !same || !further {
+    let is_same = known.port == to.port && known.server == to.server;
+    let is_later = known.state != to.state && known.state & to.state == known.state;
+    if !is_same || !is_later {
         return Ok(Put::Kept);
     }
     put::<V>(map, &Translation { state: to.state, ..*known }, false)
@@ -93,39 +104,55 @@ pub(super) fn update_client_next_hops<V: Version>(
     map: &FlowTable,
     ways: &BTreeMap<IpAddr, (Link, bool)>,
 ) -> Result<usize, SysError> {
-    // Visits the reply entries that have a next hop.
-    let replies = |each: &mut dyn FnMut(&V::Tuple, &Direction, Link)| {
-        map.read_batches(|keys: &[V::Tuple], values: &[V::Nat]| {
-            for (key, nat) in keys.iter().zip(values) {
-                let to = V::direction(nat);
-                if let Some(known) = link(&to).filter(|_| to.flags & REPLY != 0) {
-                    each(key, &to, known);
-                }
-            }
-        })
-    };
+    // The old and the new next hop of each router that has changed.
     let mut routers = Vec::new();
-    replies(&mut |_, to, known| match ways.get(&to.destination.ip()) {
-        Some((link, true)) if *link != known && !routers.contains(&(known, *link)) => {
-            routers.push((known, *link));
+    visit_replies::<V>(map, &mut |_, client, old| {
+        if let Some(&(new, is_routed)) = ways.get(&client)
+            && is_routed
+            && new != old
+            && !routers.contains(&(old, new))
+        {
+            routers.push((old, new));
         }
-        _ => {}
     })?;
+
     let mut moved = Vec::new();
-    replies(&mut |key, to, known| {
-        let own = ways.get(&to.destination.ip()).map(|(link, _)| *link);
-        let routed = || routers.iter().find(|(old, _)| *old == known).map(|(_, new)| *new);
-        if let Some(link) = own.or_else(routed).filter(|link| *link != known) {
-            moved.push((*key, link));
+    visit_replies::<V>(map, &mut |key, client, old| {
+        let new = match ways.get(&client) {
+            Some((link, _)) => Some(*link),
+            None => routers.iter().find(|(from, _)| *from == old).map(|(_, to)| *to),
+        };
+        if let Some(new) = new
+            && new != old
+        {
+            moved.push((*key, new));
         }
     })?;
+
     for (key, link) in &moved {
-        if let Some(nat) = map.lookup::<_, V::Nat>(key)? {
-            let to = Direction { ifindex: link.interface, link: words(link), ..V::direction(&nat) };
-            map.update(key, &V::nat(&to))?;
+        if let Some(reply) = lookup::<V>(map, key)? {
+            let reply = Direction { ifindex: link.interface, link: words(link), ..reply };
+            map.update(key, &V::nat(&reply))?;
         }
     }
     Ok(moved.len())
+}
+
+/// Visits the reply entries that have a next hop, each with its key, its client and that hop.
+fn visit_replies<V: Version>(
+    map: &FlowTable,
+    each: &mut dyn FnMut(&V::Tuple, IpAddr, Link),
+) -> Result<(), SysError> {
+    map.read_batches(|keys: &[V::Tuple], values: &[V::Nat]| {
+        for (key, nat) in keys.iter().zip(values) {
+            let direction = V::direction(nat);
+            if direction.flags & REPLY != 0
+                && let Some(next_hop) = link(&direction)
+            {
+                each(key, direction.destination.ip(), next_hop);
+            }
+        }
+    })
 }
 
 pub(super) fn put<V: Version>(
@@ -135,28 +162,49 @@ pub(super) fn put<V: Version>(
 ) -> Result<Put, SysError> {
     let Flow { client, vip, protocol } = to.flow;
     let source = SocketAddr::new(vip.ip(), to.port);
-    let link = |link: Option<Link>| link.map_or((0, [0; 3]), |link| (link.interface, words(&link)));
-    let direction = |source, destination, (ifindex, link), flags| {
-        let Translation { backend, seen, state, .. } = *to;
-        V::nat(&Direction { source, destination, backend, seen, ifindex, link, state, flags })
-    };
-    let there = direction(source, to.server, link(to.to_server), 0);
-    let back = direction(vip, client, link(to.to_client), REPLY);
-    let there_key = V::tuple(client, vip, protocol);
-    let back_key = V::tuple(to.server, source, protocol);
-    if keeps {
-        if let Some(known) = get::<V>(map, &there_key)? {
-            return advance_state::<V>(map, &known, to);
-        }
-        // Claim the NAT port with the reply entry first, or replies could reach another client.
-        let free = map.insert(&back_key, &back)?;
-        let written = free && map.insert(&there_key, &there)?;
-        if free && !written {
-            map.remove(&back_key)?;
-        }
-        return Ok(if written { Put::Written } else { Put::Kept });
+
+    let forward_key = V::tuple(client, vip, protocol);
+    let forward = V::nat(&direction(to, source, to.server, to.to_server, 0));
+    let reply_key = V::tuple(to.server, source, protocol);
+    let reply = V::nat(&direction(to, vip, client, to.to_client, REPLY));
+
+    if !keeps {
+        map.update(&reply_key, &reply)?;
+        map.update(&forward_key, &forward)?;
+        return Ok(Put::Written);
     }
-    map.update(&back_key, &back)?;
-    map.update(&there_key, &there)?;
+
+    if let Some(known) = get::<V>(map, &forward_key)? {
+        return advance_state::<V>(map, &known, to);
+    }
+
+    // Claim the NAT port with the reply entry first, or replies could reach another client.
+    if !map.insert(&reply_key, &reply)? {
+        return Ok(Put::Kept);
+    }
+    if !map.insert(&forward_key, &forward)? {
+        map.remove(&reply_key)?;
+        return Ok(Put::Kept);
+    }
     Ok(Put::Written)
+}
+
+/// One direction of a flow, which rewrites packets to these addresses.
+fn direction(
+    translation: &Translation,
+    source: SocketAddr,
+    destination: SocketAddr,
+    next_hop: Option<Link>,
+    flags: u16,
+) -> Direction {
+    Direction {
+        source,
+        destination,
+        backend: translation.backend,
+        seen: translation.seen,
+        ifindex: next_hop.map_or(0, |link| link.interface),
+        link: next_hop.map_or([0; 3], |link| words(&link)),
+        state: translation.state,
+        flags,
+    }
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 
-use super::elements::{BATCH_SIZE, Batch, NO_EXIST, NOT_SUPPORTED, Update};
+use super::elements::{BATCH_SIZE, Batch, NO_EXIST, Update, is_unsupported};
 use super::{
     ARRAY, MapCreate, MapInfo, SysError, TRIE, bpf, command, fd_number, map_info, open_pinned,
     owned,
@@ -30,6 +30,7 @@ impl RawMap {
     pub(crate) fn of(map: OwnedFd, what: &'static str) -> Result<Self, SysError> {
         /// `BPF_MAP_TYPE_PERCPU_HASH`.
         const PER_CPU_HASH: u32 = 5;
+
         let info = map_info(map.as_fd(), what)?;
         let mut value_size = info.value_size as usize;
         if info.kind == PER_CPU_HASH {
@@ -63,6 +64,7 @@ impl RawMap {
             map_name,
             ..MapCreate::default()
         };
+
         let error = |source| SysError { call: "BPF_MAP_CREATE", what: name, source };
         let map = bpf(command::MAP_CREATE, &mut attr).map(owned).map_err(error)?;
         Self::of(map, name)
@@ -81,9 +83,8 @@ impl RawMap {
         (self.info.key_size as usize, self.value_size)
     }
 
-    fn error(&self, call: &'static str) -> impl FnOnce(io::Error) -> SysError {
-        let what = self.what;
-        move |source| SysError { call, what, source }
+    fn error(&self, call: &'static str, source: io::Error) -> SysError {
+        SysError { call, what: self.what, source }
     }
 
     /// Reads the map in batches, passing packed keys and values to `each`. Entries that change concurrently may be
@@ -95,37 +96,40 @@ impl RawMap {
         if self.info.kind == TRIE {
             return self.read_singly(each);
         }
-        let (key, value) = self.sizes();
+
         // Per-CPU values are large, and read often.
-        let limit =
-            if value > self.info.value_size as usize { BATCH_SIZE / 32 } else { BATCH_SIZE };
-        let elements = limit.min(self.info.max_entries as usize);
-        let (mut keys, mut values) = (vec![0_u8; key * elements], vec![0_u8; value * elements]);
+        let (key_size, value_size) = self.sizes();
+        let is_per_cpu = value_size > self.info.value_size as usize;
+        let limit = if is_per_cpu { BATCH_SIZE / 32 } else { BATCH_SIZE };
+        let capacity = limit.min(self.info.max_entries as usize);
+        let mut keys = vec![0_u8; key_size * capacity];
+        let mut values = vec![0_u8; value_size * capacity];
+
         // The cursor is an array index or a hash bucket, so it is a `u32` for any key type.
-        let (mut from, mut next) = (0_u32, 0_u32);
-        let mut first = true;
+        let mut cursor: Option<u32> = None;
         loop {
+            let mut next = 0_u32;
             let mut attr = Batch {
-                in_batch: if first { 0 } else { std::ptr::from_ref(&from) as u64 },
+                in_batch: cursor.as_ref().map_or(0, |cursor| std::ptr::from_ref(cursor) as u64),
                 out_batch: std::ptr::from_mut(&mut next) as u64,
                 keys: keys.as_mut_ptr() as u64,
                 values: values.as_mut_ptr() as u64,
-                count: elements as u32,
+                count: capacity as u32,
                 map_fd: fd_number(self.map.as_fd()),
-                elem_flags: 0,
-                flags: 0,
+                ..Batch::default()
             };
-            let last = match bpf(command::MAP_LOOKUP_BATCH, &mut attr) {
+            let is_last = match bpf(command::MAP_LOOKUP_BATCH, &mut attr) {
                 Ok(_) => false,
-                Err(end) if end.raw_os_error() == Some(libc::ENOENT) => true,
-                Err(source) => return Err(self.error("BPF_MAP_LOOKUP_BATCH")(source)),
+                Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
+                Err(source) => return Err(self.error("BPF_MAP_LOOKUP_BATCH", source)),
             };
-            let count = (attr.count as usize).min(elements);
-            each(&keys[..count * key], &values[..count * value])?;
-            if last {
+
+            let count = (attr.count as usize).min(capacity);
+            each(&keys[..count * key_size], &values[..count * value_size])?;
+            if is_last {
                 return Ok(());
             }
-            (from, first) = (next, false);
+            cursor = Some(next);
         }
     }
 
@@ -143,7 +147,9 @@ impl RawMap {
         &self,
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), SysError>,
     ) -> Result<(), SysError> {
-        let (mut key, mut next) = (None::<Vec<u8>>, vec![0_u8; self.sizes().0]);
+        let mut key: Option<Vec<u8>> = None;
+        let mut next = vec![0_u8; self.info.key_size as usize];
+
         loop {
             let mut attr = Update {
                 map_fd: fd_number(self.map.as_fd()),
@@ -154,9 +160,10 @@ impl RawMap {
             };
             match bpf(command::MAP_GET_NEXT_KEY, &mut attr) {
                 Ok(_) => {}
-                Err(end) if end.raw_os_error() == Some(libc::ENOENT) => return Ok(()),
-                Err(source) => return Err(self.error("BPF_MAP_GET_NEXT_KEY")(source)),
+                Err(error) if error.raw_os_error() == Some(libc::ENOENT) => return Ok(()),
+                Err(source) => return Err(self.error("BPF_MAP_GET_NEXT_KEY", source)),
             }
+
             if let Some(value) = self.get(&next)? {
                 each(&next, &value)?;
             }
@@ -170,59 +177,64 @@ impl RawMap {
     ///
     /// The kernel rejected an entry. The preceding entries are written.
     pub(crate) fn write(&self, keys: &[u8], values: &[u8]) -> Result<(), SysError> {
-        let (key, value) = self.sizes();
-        let count = keys.len() / key;
-        assert_eq!((keys.len(), values.len()), (count * key, count * value), "whole elements");
+        let (key_size, value_size) = self.sizes();
+        let count = keys.len() / key_size;
+        assert_eq!(
+            (keys.len(), values.len()),
+            (count * key_size, count * value_size),
+            "whole elements"
+        );
         if count == 0 {
             return Ok(());
         }
+
         let mut attr = Batch {
-            in_batch: 0,
-            out_batch: 0,
             keys: keys.as_ptr() as u64,
             values: values.as_ptr() as u64,
             count: count as u32,
             map_fd: fd_number(self.map.as_fd()),
-            elem_flags: 0,
-            flags: 0,
+            ..Batch::default()
         };
         match bpf(command::MAP_UPDATE_BATCH, &mut attr) {
             Ok(_) => Ok(()),
-            Err(no) if matches!(no.raw_os_error(), Some(NOT_SUPPORTED | libc::EOPNOTSUPP)) => {
-                let mut pairs = keys.chunks(key).zip(values.chunks(value));
-                pairs.try_for_each(|(key, value)| {
-                    self.element(command::MAP_UPDATE_ELEM, key, value.as_ptr() as u64, 0)
-                        .map(drop)
-                        .map_err(self.error("BPF_MAP_UPDATE_ELEM"))
-                })
-            }
-            Err(source) => Err(self.error("BPF_MAP_UPDATE_BATCH")(source)),
+            Err(error) if is_unsupported(&error) => self.write_singly(keys, values),
+            Err(source) => Err(self.error("BPF_MAP_UPDATE_BATCH", source)),
         }
+    }
+
+    fn write_singly(&self, keys: &[u8], values: &[u8]) -> Result<(), SysError> {
+        let (key_size, value_size) = self.sizes();
+        for (key, value) in keys.chunks(key_size).zip(values.chunks(value_size)) {
+            self.element(command::MAP_UPDATE_ELEM, key, value.as_ptr() as u64, 0)
+                .map_err(|source| self.error("BPF_MAP_UPDATE_ELEM", source))?;
+        }
+        Ok(())
     }
 
     /// Runs a command on one entry. `value` is the address of a value-sized buffer, or 0 if the command needs none.
     fn element(&self, call: c_long, key: &[u8], value: u64, flags: u64) -> io::Result<c_long> {
-        assert_eq!(key.len(), self.sizes().0, "a whole key");
-        let (map_fd, key) = (fd_number(self.map.as_fd()), key.as_ptr() as u64);
-        bpf(call, &mut Update { map_fd, pad: 0, key, value, flags })
+        assert_eq!(key.len(), self.info.key_size as usize, "a whole key");
+
+        let map_fd = fd_number(self.map.as_fd());
+        bpf(call, &mut Update { map_fd, pad: 0, key: key.as_ptr() as u64, value, flags })
     }
 
     /// Inserts an entry; returns false if the key exists.
     pub(crate) fn insert(&self, key: &[u8], value: &[u8]) -> Result<bool, SysError> {
-        assert_eq!(value.len(), self.sizes().1, "a whole value");
+        assert_eq!(value.len(), self.value_size, "a whole value");
         match self.element(command::MAP_UPDATE_ELEM, key, value.as_ptr() as u64, NO_EXIST) {
             Ok(_) => Ok(true),
-            Err(there) if there.raw_os_error() == Some(libc::EEXIST) => Ok(false),
-            Err(source) => Err(self.error("BPF_MAP_UPDATE_ELEM")(source)),
+            Err(error) if error.raw_os_error() == Some(libc::EEXIST) => Ok(false),
+            Err(source) => Err(self.error("BPF_MAP_UPDATE_ELEM", source)),
         }
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, SysError> {
-        let mut value = vec![0_u8; self.sizes().1];
+        let mut value = vec![0_u8; self.value_size];
         match self.element(command::MAP_LOOKUP_ELEM, key, value.as_mut_ptr() as u64, 0) {
             Ok(_) => Ok(Some(value)),
-            Err(none) if none.raw_os_error() == Some(libc::ENOENT) => Ok(None),
-            Err(source) => Err(self.error("BPF_MAP_LOOKUP_ELEM")(source)),
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
+            Err(source) => Err(self.error("BPF_MAP_LOOKUP_ELEM", source)),
         }
     }
 
@@ -230,7 +242,7 @@ impl RawMap {
     pub(crate) fn remove(&self, key: &[u8]) -> Result<(), SysError> {
         match self.element(command::MAP_DELETE_ELEM, key, 0, 0) {
             Err(source) if source.raw_os_error() != Some(libc::ENOENT) => {
-                Err(self.error("BPF_MAP_DELETE_ELEM")(source))
+                Err(self.error("BPF_MAP_DELETE_ELEM", source))
             }
             _ => Ok(()),
         }

@@ -1,5 +1,6 @@
 //! Single and batch operations on map entries. aya copies entries, and lacks batch operations.
 
+use std::io;
 use std::os::fd::BorrowedFd;
 
 use aya::Pod;
@@ -7,7 +8,7 @@ use aya::Pod;
 use super::{SysError, bpf, command, fd_number};
 
 /// `ENOTSUPP`, which the kernel returns but libc does not define (include/linux/errno.h).
-pub(super) const NOT_SUPPORTED: i32 = 524;
+const NOT_SUPPORTED: i32 = 524;
 
 /// `BPF_NOEXIST`: fail if the key exists.
 pub(super) const NO_EXIST: u64 = 1;
@@ -59,23 +60,25 @@ pub(crate) fn update_batch<K: Pod, V: Pod>(
     if keys.is_empty() {
         return Ok(());
     }
+
     let mut attr = Batch {
-        in_batch: 0,
-        out_batch: 0,
         keys: keys.as_ptr() as u64,
         values: values.as_ptr() as u64,
         count: keys.len() as u32,
         map_fd: fd_number(map),
-        elem_flags: 0,
-        flags: 0,
+        ..Batch::default()
     };
     match bpf(command::MAP_UPDATE_BATCH, &mut attr) {
         Ok(_) => Ok(()),
-        Err(error) if matches!(error.raw_os_error(), Some(NOT_SUPPORTED | libc::EOPNOTSUPP)) => {
+        Err(error) if is_unsupported(&error) => {
             keys.iter().zip(values).try_for_each(|(key, value)| update(map, what, key, value))
         }
         Err(source) => Err(SysError { call: "BPF_MAP_UPDATE_BATCH", what, source }),
     }
+}
+
+pub(super) fn is_unsupported(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(NOT_SUPPORTED | libc::EOPNOTSUPP))
 }
 
 /// Inserts or overwrites an entry.
@@ -115,11 +118,11 @@ fn write<K: Pod, V: Pod>(
         value: std::ptr::from_ref(value) as u64,
         flags,
     };
-    bpf(command::MAP_UPDATE_ELEM, &mut attr).map(drop).map_err(|source| SysError {
-        call: "BPF_MAP_UPDATE_ELEM",
-        what,
-        source,
-    })
+
+    match bpf(command::MAP_UPDATE_ELEM, &mut attr) {
+        Ok(_) => Ok(()),
+        Err(source) => Err(SysError { call: "BPF_MAP_UPDATE_ELEM", what, source }),
+    }
 }
 
 pub(crate) fn lookup<K: Pod, V: Pod + Default>(
@@ -135,8 +138,9 @@ pub(crate) fn lookup<K: Pod, V: Pod + Default>(
         value: std::ptr::from_mut(&mut value) as u64,
         flags: 0,
     };
+
     match bpf(command::MAP_LOOKUP_ELEM, &mut attr) {
-        Err(none) if none.raw_os_error() == Some(libc::ENOENT) => Ok(None),
+        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
         Err(source) => Err(SysError { call: "BPF_MAP_LOOKUP_ELEM", what, source }),
         Ok(_) => Ok(Some(value)),
     }
@@ -168,33 +172,31 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
     let mut values = vec![V::default(); keys.len()];
 
     // The cursor is an array index or a hash bucket.
-    let (mut from, mut next) = (0u32, 0u32);
-    let mut first = true;
+    let mut cursor: Option<u32> = None;
     loop {
+        let mut next = 0_u32;
         let mut attr = Batch {
-            in_batch: if first { 0 } else { std::ptr::from_ref(&from) as u64 },
+            in_batch: cursor.as_ref().map_or(0, |cursor| std::ptr::from_ref(cursor) as u64),
             out_batch: std::ptr::from_mut(&mut next) as u64,
             keys: keys.as_mut_ptr() as u64,
             values: values.as_mut_ptr() as u64,
             count: keys.len() as u32,
             map_fd: fd_number(map),
-            elem_flags: 0,
-            flags: 0,
+            ..Batch::default()
         };
-        let result = bpf(command::MAP_LOOKUP_BATCH, &mut attr);
-        let last = match result {
+        let is_last = match bpf(command::MAP_LOOKUP_BATCH, &mut attr) {
             Ok(_) => false,
-            Err(end) if end.raw_os_error() == Some(libc::ENOENT) => true,
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
             Err(source) => return Err(SysError { call: "BPF_MAP_LOOKUP_BATCH", what, source }),
         };
+
         let count = (attr.count as usize).min(keys.len());
         each(&keys[..count], &values[..count]);
-        if last {
+        if is_last {
             return Ok(());
         }
 
-        from = next;
-        first = false;
+        cursor = Some(next);
         keys.resize(BATCH_SIZE, K::default());
         values.resize(BATCH_SIZE, V::default());
     }

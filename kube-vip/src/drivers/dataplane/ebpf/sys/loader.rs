@@ -9,13 +9,12 @@ use aya::EbpfLoader;
 /// aya's constructor always parses it, which costs 100 ms and tens of megabytes. So the constructor runs in a thread
 /// that seccomp prevents from opening files. If seccomp is unavailable, the BTF is parsed and discarded.
 pub(crate) fn loader() -> EbpfLoader<'static> {
-    let begin = || {
+    let thread = thread::Builder::new().name("loader".to_owned()).spawn(|| {
         let _ = deny_openat();
         EbpfLoader::new()
-    };
-    let made = thread::Builder::new().name("loader".to_owned()).spawn(begin);
-    let made = made.ok().and_then(|thread| thread.join().ok());
-    let mut loader = made.unwrap_or_default();
+    });
+
+    let mut loader = thread.ok().and_then(|thread| thread.join().ok()).unwrap_or_default();
     loader.btf(None);
     loader
 }
@@ -24,6 +23,7 @@ pub(crate) fn loader() -> EbpfLoader<'static> {
 fn deny_openat() -> io::Result<()> {
     /// The offset of the system call number in `struct seccomp_data` (include/uapi/linux/seccomp.h).
     const NUMBER: u32 = 0;
+
     let step = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
     let refused = libc::SECCOMP_RET_ERRNO | libc::ENOENT as u32;
     let mut filter = [
@@ -36,6 +36,7 @@ fn deny_openat() -> io::Result<()> {
         step(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW),
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+
     // SAFETY: the only pointer is to the filter, which outlives the call that copies it.
     let results = unsafe {
         [

@@ -5,10 +5,10 @@ mod elements;
 mod loader;
 
 use std::ffi::{CString, c_long};
-use std::fs::{self, DirEntry};
+use std::fs;
 use std::io;
 use std::net::UdpSocket;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd as _, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
@@ -170,11 +170,9 @@ pub(crate) fn map_info(map: BorrowedFd<'_>, what: &'static str) -> Result<MapInf
         length: size_of::<MapInfo>() as u32,
         info: std::ptr::from_mut(&mut info) as u64,
     };
-    bpf(command::OBJ_GET_INFO_BY_FD, &mut attr).map_err(|source| SysError {
-        call: "BPF_OBJ_GET_INFO_BY_FD",
-        what,
-        source,
-    })?;
+
+    let error = |source| SysError { call: "BPF_OBJ_GET_INFO_BY_FD", what, source };
+    bpf(command::OBJ_GET_INFO_BY_FD, &mut attr).map_err(error)?;
     Ok(info)
 }
 
@@ -187,11 +185,9 @@ pub(crate) fn program_id(program: BorrowedFd<'_>) -> Result<u32, SysError> {
         length: size_of_val(&info) as u32,
         info: std::ptr::from_mut(&mut info) as u64,
     };
-    bpf(command::OBJ_GET_INFO_BY_FD, &mut attr).map_err(|source| SysError {
-        call: "BPF_OBJ_GET_INFO_BY_FD",
-        what: "a program",
-        source,
-    })?;
+
+    let error = |source| SysError { call: "BPF_OBJ_GET_INFO_BY_FD", what: "a program", source };
+    bpf(command::OBJ_GET_INFO_BY_FD, &mut attr).map_err(error)?;
     Ok(info[1])
 }
 
@@ -241,11 +237,9 @@ impl MapTemplate {
             attr.btf_key_type_id = self.info.btf_key_type_id;
             attr.btf_value_type_id = self.info.btf_value_type_id;
         }
-        bpf(command::MAP_CREATE, &mut attr).map(owned).map_err(|source| SysError {
-            call: "BPF_MAP_CREATE",
-            what: "a table",
-            source,
-        })
+
+        let error = |source| SysError { call: "BPF_MAP_CREATE", what: "a table", source };
+        bpf(command::MAP_CREATE, &mut attr).map(owned).map_err(error)
     }
 }
 
@@ -256,15 +250,23 @@ fn types_by_id(id: u32) -> Option<OwnedFd> {
     if let Ok(types) = bpf(command::BTF_GET_FD_BY_ID, &mut attr) {
         return Some(owned(types));
     }
-    let line = format!("btf_id:\t{id}");
-    let is_it = |entry: &DirEntry| {
-        fs::read_to_string(entry.path()).is_ok_and(|text| text.lines().any(|it| it == line))
-    };
-    let open = fs::read_dir("/proc/self/fdinfo").ok()?.flatten().find(is_it)?;
-    let number = open.file_name().to_str()?.parse().ok()?;
+
+    let number = find_btf_descriptor(id)?;
     // SAFETY: the call takes no pointers, and fails if the descriptor has been closed.
     let copy = unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0) };
     (copy >= 0).then(|| owned(copy.into()))
+}
+
+/// This process's descriptor of the BTF object with this id.
+fn find_btf_descriptor(id: u32) -> Option<RawFd> {
+    let wanted = format!("btf_id:\t{id}");
+    for entry in fs::read_dir("/proc/self/fdinfo").ok()?.flatten() {
+        let Ok(info) = fs::read_to_string(entry.path()) else { continue };
+        if info.lines().any(|line| line == wanted) {
+            return entry.file_name().to_str()?.parse().ok();
+        }
+    }
+    None
 }
 
 /// The id of the inner map at an index of an array of maps, if any.
@@ -304,15 +306,17 @@ pub(crate) fn pin(path: &Path, object: BorrowedFd<'_>) -> io::Result<()> {
 ///
 /// The pin does not exist, or the link's target is gone (`ENOLINK`).
 pub(crate) fn update_link(pin: &Path, program: BorrowedFd<'_>) -> Result<(), SysError> {
-    let error = |call| move |source| SysError { call, what: "a link", source };
-    let link = open_pinned(pin).map_err(error("BPF_OBJ_GET"))?;
+    let error = |call, source| SysError { call, what: "a link", source };
+    let link = open_pinned(pin).map_err(|source| error("BPF_OBJ_GET", source))?;
+
     let mut attr = LinkUpdate {
         link_fd: fd_number(link.as_fd()),
         program_fd: fd_number(program),
         flags: 0,
         old_program_fd: 0,
     };
-    bpf(command::LINK_UPDATE, &mut attr).map(drop).map_err(error("BPF_LINK_UPDATE"))
+    bpf(command::LINK_UPDATE, &mut attr).map_err(|source| error("BPF_LINK_UPDATE", source))?;
+    Ok(())
 }
 
 /// The ids of the programs at an interface's TCX hook, in the order in which they run. aya's query opens each
@@ -355,6 +359,7 @@ pub(crate) fn network_namespace() -> Option<u64> {
     let socket = UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).ok()?;
     let mut cookie = 0_u64;
     let mut length = size_of::<u64>() as libc::socklen_t;
+
     // SAFETY: the kernel writes at most `length` bytes, the size of `cookie`.
     let result = unsafe {
         libc::getsockopt(

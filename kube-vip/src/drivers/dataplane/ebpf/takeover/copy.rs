@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 
 use kube_vip_common::frontend::Frontend;
 use kube_vip_common::table::DEFAULT_TABLE_SLOTS;
@@ -24,8 +24,14 @@ pub(super) struct Transfer {
     to: RawMap,
     conversion: Conversion,
     hasher: RandomState,
-    /// The copied entries: key hash to value hash and the last round in which the entry was seen.
-    written: HashMap<u64, (u64, u32)>,
+    /// By the hash of their keys.
+    written: HashMap<u64, CopiedEntry>,
+    round: u32,
+}
+
+struct CopiedEntry {
+    value_hash: u64,
+    /// The last round in which the old map had the entry.
     round: u32,
 }
 
@@ -40,15 +46,22 @@ impl Transfer {
         (new, new_layout): (&Pins, &Layout),
         name: &'static str,
     ) -> Result<Option<Self>, TakeoverError> {
-        let Some(known) = old_layout.0.get(name) else { return Ok(None) };
-        let known_here = new_layout.0.get(name).ok_or(TakeoverError::Untyped(name))?;
+        let Some(old_elements) = old_layout.0.get(name) else { return Ok(None) };
+        let new_elements = new_layout.0.get(name).ok_or(TakeoverError::Untyped(name))?;
+
         let from = RawMap::open_pinned(&old.map(name), name)?;
         let to = RawMap::open_pinned(&new.maps().join(name), name)?;
-        let sizes = |map: &RawMap| [map.info.key_size, map.info.value_size].map(|it| it as usize);
-        let conversion = Conversion::new((known, sizes(&from)), (known_here, sizes(&to)))
+        let conversion = Conversion::new((old_elements, sizes(&from)), (new_elements, sizes(&to)))
             .map_err(|why| TakeoverError::Conversion { map: name, why })?;
-        let (hasher, written) = (RandomState::new(), HashMap::new());
-        Ok(Some(Self { from, to, conversion, hasher, written, round: 0 }))
+
+        Ok(Some(Self {
+            from,
+            to,
+            conversion,
+            hasher: RandomState::new(),
+            written: HashMap::new(),
+            round: 0,
+        }))
     }
 
     /// The number of copied entries that still exist.
@@ -64,60 +77,84 @@ impl Transfer {
     /// A map operation failed, with `E2BIG` if the new map is too small.
     pub(super) fn round(&mut self) -> Result<(), SysError> {
         self.round += 1;
+        self.copy_changes()?;
+        self.copy_removals()
+    }
+
+    fn copy_changes(&mut self) -> Result<(), SysError> {
         let Self { from, to, conversion, hasher, written, round } = self;
-        let (key, value) = (to.info.key_size as usize, to.info.value_size as usize);
+        let [key_size, value_size] = sizes(to);
+
         from.read(|keys, values| {
-            let (keys, values) = (conversion.keys(keys), conversion.values(values));
-            let (mut new_keys, mut new_values) = (Vec::new(), Vec::new());
-            for (key, value) in keys.chunks(key).zip(values.chunks(value)) {
+            let keys = conversion.keys(keys);
+            let values = conversion.values(values);
+            let mut changed_keys = Vec::new();
+            let mut changed_values = Vec::new();
+
+            for (key, value) in keys.chunks(key_size).zip(values.chunks(value_size)) {
                 // Skip unused array elements.
                 if from.is_array() && value.iter().all(|byte| *byte == 0) {
                     continue;
                 }
-                let (id, now) = (hasher.hash_one(key), hasher.hash_one(value));
-                let before = written.insert(id, (now, *round));
-                match before {
-                    Some((before, _)) if before == now => continue,
-                    Some((before, _)) => {
-                        let there = to.get(key)?;
-                        if there.is_none_or(|there| hasher.hash_one(&there[..]) != before) {
-                            continue;
-                        }
-                    }
-                    None if *round > 1 => {
+
+                let value_hash = hasher.hash_one(value);
+                let entry = CopiedEntry { value_hash, round: *round };
+                let must_write = match written.insert(hasher.hash_one(key), entry) {
+                    None if *round == 1 => true,
+                    // The new programs may have this key by now.
+                    None => {
                         to.insert(key, value)?;
-                        continue;
+                        false
                     }
-                    None => {}
+                    Some(copied) if copied.value_hash == value_hash => false,
+                    // The new programs may have changed or removed the copy.
+                    Some(copied) => {
+                        let current = to.get(key)?;
+                        current
+                            .is_some_and(|value| hasher.hash_one(&value[..]) == copied.value_hash)
+                    }
+                };
+
+                if must_write {
+                    changed_keys.extend_from_slice(key);
+                    changed_values.extend_from_slice(value);
                 }
-                new_keys.extend_from_slice(key);
-                new_values.extend_from_slice(value);
             }
-            to.write(&new_keys, &new_values)
-        })?;
-        let before = written.len();
-        let mut gone = HashMap::new();
-        written.retain(|id, (value, seen)| {
-            let stays = seen == round;
-            if !stays {
-                gone.insert(*id, *value);
-            }
-            stays
-        });
-        if before == written.len() {
+            to.write(&changed_keys, &changed_values)
+        })
+    }
+
+    /// Removes the unchanged copies of entries that have left the old map.
+    fn copy_removals(&mut self) -> Result<(), SysError> {
+        let gone: HashMap<_, _> =
+            self.written.extract_if(|_, copied| copied.round != self.round).collect();
+        if gone.is_empty() {
             return Ok(());
         }
-        let mut removed = Vec::new();
-        to.read(|keys, values| {
-            let elements = keys.chunks(key).zip(values.chunks(value));
-            let theirs = elements.filter(|(key, value)| {
-                gone.get(&hasher.hash_one(*key)) == Some(&hasher.hash_one(*value))
-            });
-            removed.extend(theirs.map(|(key, _)| key.to_vec()));
+
+        let [key_size, value_size] = sizes(&self.to);
+        let mut stale = Vec::new();
+        self.to.read(|keys, values| {
+            for (key, value) in keys.chunks(key_size).zip(values.chunks(value_size)) {
+                if let Some(copied) = gone.get(&self.hasher.hash_one(key))
+                    && copied.value_hash == self.hasher.hash_one(value)
+                {
+                    stale.push(key.to_vec());
+                }
+            }
             Ok(())
         })?;
-        removed.iter().try_for_each(|key| to.remove(key))
+
+        for key in &stale {
+            self.to.remove(key)?;
+        }
+        Ok(())
     }
+}
+
+/// The key and value sizes that the kernel reports.
+fn sizes(map: &RawMap) -> [usize; 2] {
+    [map.info.key_size as usize, map.info.value_size as usize]
 }
 
 /// Inserts the old Maglev tables into the new outer maps. Installed tables are immutable, so they need no copy.
@@ -130,43 +167,69 @@ pub(super) fn reuse_tables(
     (new, new_layout): (&Pins, &Layout),
     maps: &Maps,
 ) -> Result<(), TakeoverError> {
-    let is_same = |name| old_layout.0.get(name) == new_layout.0.get(name);
-    let (from, to) = (old.tables(), TablePins::create(new));
+    let from = old.tables();
+    let to = TablePins::create(new);
     let chunks = from.chunks();
-    if !is_same("TABLE") || !chunks.is_empty() && !is_same("POOL_CHUNK") {
+
+    let has_changed = |name| old_layout.0.get(name) != new_layout.0.get(name);
+    if has_changed("TABLE") || (!chunks.is_empty() && has_changed("POOL_CHUNK")) {
         return Err(TakeoverError::Tables);
     }
-    (0..).zip(&chunks).for_each(|(index, chunk)| to.pin_chunk(index, chunk.as_fd()));
+
+    for (index, chunk) in (0..).zip(&chunks) {
+        to.pin_chunk(index, chunk.as_fd());
+    }
     table_pool::install(maps, 0, &chunks)?;
 
-    let frontends: Vec<_> = maps.frontends.iter().filter_map(|entry| Some(entry.ok()?.1)).collect();
-    if let Ok(cells) = sys::open_pinned(&old.map("POOL_CELLS")) {
-        for Frontend { id, .. } in &frontends {
-            let cell: u32 = sys::lookup(cells.as_fd(), "POOL_CELLS", id)?.unwrap_or(0);
-            sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", id, &cell)?;
-        }
-    }
-    for (map, name, is_usual) in
-        [(&maps.tables, "TABLES", true), (&maps.tables_sized, "TABLES_SIZED", false)]
-    {
-        let outer = RawMap::open_pinned(&old.map(name), name)?;
+    let frontends: Vec<_> = maps.frontends.iter().flatten().map(|(_, frontend)| frontend).collect();
+    copy_pool_cells(old, &frontends, maps)?;
+
+    let outer_maps = [(&maps.tables, "TABLES", true), (&maps.tables_sized, "TABLES_SIZED", false)];
+    for (new_outer, name, has_default_size) in outer_maps {
+        let old_outer = RawMap::open_pinned(&old.map(name), name)?;
+
         for batch in frontends.chunks(TABLES_PER_BATCH) {
+            let mut ids = Vec::new();
             let mut tables = Vec::new();
-            for &Frontend { id, .. } in
-                batch.iter().filter(|it| (it.slots == DEFAULT_TABLE_SLOTS) == is_usual)
-            {
-                let Some(number) = sys::inner_id(outer.map().as_fd(), name, id)? else { continue };
-                let opened = from.get(id, number).map_or_else(|| sys::map_by_id(number), Ok);
-                let table = opened.map_err(|_| TakeoverError::Table(id))?;
-                if to.prepare(id, table.as_fd(), true) {
-                    to.replace(id);
+            for &Frontend { id, slots, .. } in batch {
+                if (slots == DEFAULT_TABLE_SLOTS) == has_default_size
+                    && let Some(map_id) = sys::inner_id(old_outer.map().as_fd(), name, id)?
+                {
+                    ids.push(id);
+                    tables.push(repin_table(&from, &to, id, map_id)?);
                 }
-                tables.push((id, table));
             }
-            let (ids, fds): (Vec<_>, Vec<_>) =
-                tables.iter().map(|(id, table)| (*id, sys::fd_number(table.as_fd()))).unzip();
-            sys::update_batch(map.fd().as_fd(), name, &ids, &fds)?;
+
+            let fds: Vec<_> = tables.iter().map(|table| sys::fd_number(table.as_fd())).collect();
+            sys::update_batch(new_outer.fd().as_fd(), name, &ids, &fds)?;
         }
     }
     Ok(())
+}
+
+fn copy_pool_cells(old: &Leftover, frontends: &[Frontend], maps: &Maps) -> Result<(), SysError> {
+    let Ok(cells) = sys::open_pinned(&old.map("POOL_CELLS")) else { return Ok(()) };
+    for Frontend { id, .. } in frontends {
+        let cell: u32 = sys::lookup(cells.as_fd(), "POOL_CELLS", id)?.unwrap_or(0);
+        sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", id, &cell)?;
+    }
+    Ok(())
+}
+
+/// Opens the table of frontend `id`, and pins it in the new directory.
+fn repin_table(
+    from: &TablePins,
+    to: &TablePins,
+    id: u32,
+    map_id: u32,
+) -> Result<OwnedFd, TakeoverError> {
+    let table = match from.get(id, map_id) {
+        Some(pinned) => pinned,
+        None => sys::map_by_id(map_id).map_err(|_| TakeoverError::Table(id))?,
+    };
+
+    if to.prepare(id, table.as_fd(), true) {
+        to.replace(id);
+    }
+    Ok(table)
 }

@@ -27,7 +27,7 @@ use tracing::{info, warn};
 
 use self::copy::{Transfer, reuse_tables};
 use self::second_egress::{SecondEgress, filters};
-use super::attach::{chain, is_bridge_port};
+use super::attach::{Filters, chain, is_bridge_port};
 use super::flow_tables::{FlowTables, sizes};
 use super::kernel::publish_xdp_program;
 use super::layout::{ConversionError, Layout};
@@ -92,14 +92,17 @@ pub(crate) enum TakeoverError {
 
 /// Reads the map layout that a previous agent pinned, if any.
 pub(crate) fn read_layout(left: &Leftover) -> Option<Layout> {
-    let text =
-        RawMap::open_pinned(&left.map(LAYOUT), LAYOUT).ok()?.get(&0_u32.to_ne_bytes()).ok()??;
+    let map = RawMap::open_pinned(&left.map(LAYOUT), LAYOUT).ok()?;
+    let text = map.get(&0_u32.to_ne_bytes()).ok()??;
     Layout::read(std::str::from_utf8(&text).ok()?)
 }
 
 /// Derives the layout of the maps that this agent has just pinned.
 pub(crate) fn pinned_layout(pins: &Pins) -> Layout {
-    layout_of(|name| Some(RawMap::open_pinned(&pins.maps().join(name), "a map").ok()?.info))
+    layout_of(|name| {
+        let map = RawMap::open_pinned(&pins.maps().join(name), "a map").ok()?;
+        Some(map.info)
+    })
 }
 
 /// Pins the layout description next to the maps.
@@ -107,6 +110,7 @@ pub(crate) fn pin_layout(pins: &Pins, layout: &Layout) -> Result<(), SysError> {
     let text = layout.to_string();
     let map = RawMap::single(LAYOUT, text.len().max(1))?;
     map.write(&0_u32.to_ne_bytes(), text.as_bytes())?;
+
     let error = |source| SysError { call: "BPF_OBJ_PIN", what: LAYOUT, source };
     sys::pin(&pins.maps().join(LAYOUT), map.map().as_fd()).map_err(error)
 }
@@ -123,102 +127,159 @@ pub(crate) fn take_over(
     hook: Hook,
     tag: u32,
 ) -> Result<Object, TakeoverError> {
-    let known: Option<Vec<_>> = left.iter().map(read_layout).collect();
-    let known = known.ok_or(TakeoverError::Unknown)?;
+    let old_layouts: Option<Vec<_>> = left.iter().map(read_layout).collect();
+    let old_layouts = old_layouts.ok_or(TakeoverError::Unknown)?;
+
     let began = Instant::now();
     let next = pins.create_staging()?;
     let mut object = Object::load_for(hook, limits, Some(next.maps()))?;
     // The verifier must not run between the copies.
-    let has_xdp = left.iter().any(|it| it.map(PROGRAM).exists())
-        || XDP_HOOKS.iter().any(|it| !links(left, it).is_empty());
-    if has_xdp {
-        object.xdp()?;
-    }
-    let ingress_filters = filters(left, Direction::Ingress, tag);
-    let has_tc = !ingress_filters.is_empty() || !links(left, TCX_INGRESS).is_empty();
-    if has_tc {
-        object.tc()?;
-    }
+    let ingress = load_ingress(&mut object, left, tag)?;
     let layout = pinned_layout(&next);
     pin_layout(&next, &layout)?;
 
-    for old in left.iter().zip(&known) {
-        // A direct connection that this single copy misses is recorded again by its next packet.
-        for name in CONFIG_MAPS.into_iter().chain(["DIRECT_FLOWS"]) {
-            Transfer::new(old, (&next, &layout), name)?.iter_mut().try_for_each(Transfer::round)?;
-        }
-        reuse_tables(old, (&next, &layout), &object.maps)?;
+    let new = (&next, &layout);
+    for old in left.iter().zip(&old_layouts) {
+        copy_config(old, new)?;
+        reuse_tables(old, new, &object.maps)?;
     }
-    let sockets = load_sockets(&mut object, left);
+    let has_sockets = load_sockets(&mut object, left);
     reserve(&object.maps.flow_tables, left)?;
+
     // Programs write the flow tables, so those are copied repeatedly. The frontend cache and counters are not copied.
-    let mut moving = Vec::new();
-    for old in left.iter().zip(&known) {
+    let mut transfers = Vec::new();
+    for old in left.iter().zip(&old_layouts) {
         // Half-open connections first, or one that is promoted during a round could be missed in both tables.
         for (_, spec) in sizes::all().rev() {
-            moving.extend(Transfer::new(old, (&next, &layout), spec.name)?);
+            transfers.extend(Transfer::new(old, new, spec.name)?);
         }
     }
-    round(&mut moving)?;
+    round(&mut transfers)?;
     set_takeover_flag(&mut object, true)?;
-    round(&mut moving)?;
-    // Attach as late as possible: the old balancer depends on the old egress program recording replies.
-    let ahead =
-        SecondEgress::all(object.egress()?, left, &next, tag).map_err(TakeoverError::Egress)?;
+    round(&mut transfers)?;
 
+    // Attach as late as possible: the old balancer depends on the old egress program recording replies.
+    let second_egresses =
+        SecondEgress::all(object.egress()?, left, &next, tag).map_err(TakeoverError::Egress)?;
     next.go_live()?;
+
     // There is no rollback from here on, so failures are only logged.
-    let live = Instant::now();
-    let places: Vec<_> = left.iter().map(|left| left.path().clone()).collect();
-    publish_xdp_program(&mut object, &places, &next);
-    if has_xdp && let Ok(program) = object.xdp()?.fd() {
-        XDP_HOOKS.iter().for_each(|hook| switch_links(left, hook, program.as_fd()));
+    let went_live = Instant::now();
+    switch_ingress(&mut object, left, &next, ingress)?;
+    if has_sockets {
+        switch_sockets(&mut object, left);
     }
-    if has_tc && let Ok(program) = object.tc()?.fd() {
+
+    log_failure(round(&mut transfers));
+    // Another CPU may still have been running the old program.
+    log_failure(round(&mut transfers));
+    let switchover = went_live.elapsed();
+
+    let program = object.egress()?;
+    for egress in second_egresses {
+        log_failure(egress.replace_old(program));
+    }
+    log_failure(set_takeover_flag(&mut object, false));
+    log_failure(pins.promote(&next, left));
+
+    let records: usize = transfers.iter().map(Transfer::records).sum();
+    info!(records, elapsed = ?began.elapsed(), ?switchover, "took over the flow tables");
+    Ok(object)
+}
+
+/// The hooks at which the old balancer is attached.
+struct IngressHooks {
+    has_xdp: bool,
+    has_tc: bool,
+    filters: Vec<Filters>,
+}
+
+/// Loads the balancer for each hook that the old one uses.
+fn load_ingress(
+    object: &mut Object,
+    left: &[Leftover],
+    tag: u32,
+) -> Result<IngressHooks, LoadError> {
+    let has_xdp = left.iter().any(|old| old.map(PROGRAM).exists())
+        || XDP_HOOKS.iter().any(|hook| !links(left, hook).is_empty());
+    if has_xdp {
+        object.xdp()?;
+    }
+
+    let filters = filters(left, Direction::Ingress, tag);
+    let has_tc = !filters.is_empty() || !links(left, TCX_INGRESS).is_empty();
+    if has_tc {
+        object.tc()?;
+    }
+    Ok(IngressHooks { has_xdp, has_tc, filters })
+}
+
+fn copy_config(old: (&Leftover, &Layout), new: (&Pins, &Layout)) -> Result<(), TakeoverError> {
+    // A direct connection that this single copy misses is recorded again by its next packet.
+    for name in CONFIG_MAPS.into_iter().chain(["DIRECT_FLOWS"]) {
+        if let Some(mut transfer) = Transfer::new(old, new, name)? {
+            transfer.round()?;
+        }
+    }
+    Ok(())
+}
+
+/// Substitutes the new balancer for the old one at all its hooks.
+fn switch_ingress(
+    object: &mut Object,
+    left: &[Leftover],
+    next: &Pins,
+    hooks: IngressHooks,
+) -> Result<(), LoadError> {
+    let directories: Vec<_> = left.iter().map(|old| old.path().clone()).collect();
+    publish_xdp_program(object, &directories, next);
+    if hooks.has_xdp
+        && let Ok(program) = object.xdp()?.fd()
+    {
+        for hook in XDP_HOOKS {
+            switch_links(left, hook, program.as_fd());
+        }
+    }
+
+    if hooks.has_tc
+        && let Ok(program) = object.tc()?.fd()
+    {
         switch_links(left, TCX_INGRESS, program.as_fd());
     }
-    for filters in ingress_filters {
+    for filters in hooks.filters {
         // Dropping the link would detach the program.
         log_failure(filters.install(object.tc()?).map(std::mem::forget));
     }
-    for name in PROGRAMS.into_iter().filter(|_| sockets) {
-        if let Ok(Ok(program)) = object.socket(name).map(|program| program.fd()) {
-            switch_links(left, name, program.as_fd());
+    Ok(())
+}
+
+fn switch_sockets(object: &mut Object, left: &[Leftover]) {
+    for name in PROGRAMS {
+        if let Ok(program) = object.socket(name)
+            && let Ok(fd) = program.fd()
+        {
+            switch_links(left, name, fd.as_fd());
         }
     }
-    log_failure(round(&mut moving));
-    // Another CPU may still have been running the old program.
-    log_failure(round(&mut moving));
-    let missing = live.elapsed();
-    let program = object.egress()?;
-    ahead.into_iter().for_each(|one| log_failure(one.replace_old(program)));
-    log_failure(set_takeover_flag(&mut object, false));
-    log_failure(pins.promote(&next, left));
-    let records: usize = moving.iter().map(Transfer::records).sum();
-    info!(
-        records,
-        elapsed = ?began.elapsed(),
-        switchover = ?missing,
-        "took over the flow tables"
-    );
-    Ok(object)
 }
 
 /// Grows the new tables to hold the entries of the old ones.
 fn reserve(tables: &FlowTables, left: &[Leftover]) -> Result<(), SysError> {
     for (group, spec) in sizes::all() {
-        let old = left
-            .iter()
-            .filter_map(|left| RawMap::open_pinned(&left.map(spec.name), spec.name).ok());
-        let entries: u32 = old.map(|map| map.count()).sum::<Result<_, _>>()?;
+        let mut entries = 0;
+        for old in left {
+            if let Ok(map) = RawMap::open_pinned(&old.map(spec.name), spec.name) {
+                entries += map.count()?;
+            }
+        }
         tables.reserve(group, entries / spec.entries_per_flow);
     }
     Ok(())
 }
 
 /// Copies what has changed since the last round.
-fn round(moving: &mut [Transfer]) -> Result<(), SysError> {
-    moving.iter_mut().try_for_each(Transfer::round)
+fn round(transfers: &mut [Transfer]) -> Result<(), SysError> {
+    transfers.iter_mut().try_for_each(Transfer::round)
 }
 
 fn log_failure<E: Into<anyhow::Error>>(result: Result<(), E>) {
@@ -230,11 +291,14 @@ fn log_failure<E: Into<anyhow::Error>>(result: Result<(), E>) {
 
 /// The pinned links at a hook.
 fn links(left: &[Leftover], hook: &str) -> Vec<(u64, PathBuf)> {
+    let mut links: Vec<_> = left.iter().flat_map(|old| old.links(hook)).collect();
+
     // A bridge port's program has no state. The first plan replaces it.
-    let is_port = |index: u64| {
-        hook == TCX_INGRESS && interface_name(index as u32).is_some_and(|it| is_bridge_port(&it))
-    };
-    left.iter().flat_map(|left| left.links(hook)).filter(|(index, _)| !is_port(*index)).collect()
+    if hook == TCX_INGRESS {
+        let is_port = |ifindex| interface_name(ifindex).is_some_and(|name| is_bridge_port(&name));
+        links.retain(|(ifindex, _)| !is_port(*ifindex as u32));
+    }
+    links
 }
 
 /// Switches the links at a hook to `program`. A link that fails is removed, and attached again later.
@@ -254,12 +318,17 @@ fn remove(pin: &Path) {
 }
 
 /// Sets or clears the flag that warns the programs of missing flow entries.
-fn set_takeover_flag(object: &mut Object, missing: bool) -> Result<(), LoadError> {
+fn set_takeover_flag(object: &mut Object, is_migrating: bool) -> Result<(), LoadError> {
     let error = |source| LoadError::Map { name: "SETTINGS", source };
-    let settings = &mut object.maps.settings;
-    let mut now = settings.get(&0, 0).map_err(error)?;
-    now.flags = now.flags & !MIGRATING_FLOWS | if missing { MIGRATING_FLOWS } else { 0 };
-    settings.set(0, now, 0).map_err(error)
+    let map = &mut object.maps.settings;
+
+    let mut settings = map.get(&0, 0).map_err(error)?;
+    if is_migrating {
+        settings.flags |= MIGRATING_FLOWS;
+    } else {
+        settings.flags &= !MIGRATING_FLOWS;
+    }
+    map.set(0, settings, 0).map_err(error)
 }
 
 /// Loads the socket programs if old ones are attached, so that the verifier does not delay the switchover. Returns

@@ -28,19 +28,20 @@ impl SecondEgress {
         next: &Pins,
         tag: u32,
     ) -> Result<Vec<Self>> {
-        let mut all = Vec::new();
         // After an interrupted takeover, an interface has two links.
         let mut links = BTreeMap::<u32, Vec<PathBuf>>::new();
-        for (index, pin) in super::links(left, TCX_EGRESS) {
-            links.entry(index as u32).or_default().push(pin);
+        for (ifindex, pin) in super::links(left, TCX_EGRESS) {
+            links.entry(ifindex as u32).or_default().push(pin);
         }
-        for (index, old) in links {
-            let Some(name) = interface_name(index) else { continue };
-            attach_first(program, &name, Direction::Egress)
-                .context(name)?
-                .pin(next.link(TCX_EGRESS, index))?;
+
+        let mut all = Vec::new();
+        for (ifindex, old) in links {
+            let Some(name) = interface_name(ifindex) else { continue };
+            let link = attach_first(program, &name, Direction::Egress).context(name)?;
+            link.pin(next.link(TCX_EGRESS, ifindex))?;
             all.push(Self::Tcx { old });
         }
+
         for old in filters(left, Direction::Egress, tag) {
             all.push(Self::Clsact { _link: old.prepend(program)?, old });
         }
@@ -62,7 +63,17 @@ impl SecondEgress {
 pub(super) fn filters(left: &[Leftover], direction: Direction, tag: u32) -> Vec<Filters> {
     let names: BTreeSet<_> =
         left.iter().flat_map(Leftover::filters).filter_map(interface_name).collect();
-    let names = names.iter().filter(|name| direction == Direction::Egress || !is_bridge_port(name));
-    let chains = names.filter_map(|name| Filters::read(name, direction, tag).ok());
-    chains.filter(|it| it.order() != Order::Detached).collect()
+
+    let mut chains = Vec::new();
+    for name in &names {
+        if direction == Direction::Ingress && is_bridge_port(name) {
+            continue;
+        }
+        if let Ok(filters) = Filters::read(name, direction, tag)
+            && filters.order() != Order::Detached
+        {
+            chains.push(filters);
+        }
+    }
+    chains
 }
