@@ -39,6 +39,12 @@ pub(super) struct Server<'a> {
     pub(super) check: Option<Map>,
 }
 
+impl Server<'_> {
+    fn check_or_none(&self) -> Map {
+        self.check.clone().unwrap_or_else(|| Map::default().text("type", Some("none")))
+    }
+}
+
 impl Balancer<'_> {
     pub(super) fn is_proxied(&self) -> bool {
         self.needs_proxy || self.vips.is_empty() && !self.listen.iter().any(IpAddr::is_unspecified)
@@ -50,6 +56,7 @@ impl Balancer<'_> {
         for server in std::mem::take(&mut self.servers) {
             let position =
                 *positions.entry((server.host.clone(), server.port)).or_insert(self.servers.len());
+
             match self.servers.get_mut(position) {
                 Some(first) if !server.is_backup => {
                     first.weight = first.weight.saturating_add(server.weight);
@@ -66,27 +73,30 @@ impl Balancer<'_> {
 
     pub(super) fn node(mut self) -> Node {
         self.merge_duplicates();
-        let check = |server: &Server<'_>| {
-            server.check.clone().unwrap_or_else(|| Map::default().text("type", Some("none")))
-        };
-        let common = self.servers.first().map(check);
-        let (usual, is_proxied) = (common.as_ref().map(Map::rendered), self.is_proxied());
+
+        let common_check = self.servers.first().map(Server::check_or_none);
+        let common_check_text = common_check.as_ref().map(Map::rendered);
+        let is_proxied = self.is_proxied();
         let divisor =
-            self.servers.iter().map(|it| it.weight.div_ceil(MAX_WEIGHT)).fold(1, u32::max);
+            self.servers.iter().map(|server| server.weight.div_ceil(MAX_WEIGHT)).fold(1, u32::max);
+
         let backends = self.servers.iter().map(|server| {
+            let weight = server.weight.div_ceil(divisor);
+            let max_connections = if is_proxied { server.max_connections } else { None };
+            let check = server.check_or_none();
+            let has_own_check = Some(check.rendered()) != common_check_text;
+
             Map::of(server.statement)
                 .text("address", Some(&server.host))
                 .number("port", server.port)
-                .number("weight", Some(server.weight.div_ceil(divisor)).filter(|it| *it != 1))
+                .number("weight", (weight != 1).then_some(weight))
                 .switch("backup", server.is_backup)
                 .switch("keepClients", server.keeps_clients && is_proxied)
-                .number("maxConnections", server.max_connections.filter(|_| is_proxied))
-                .nested(
-                    "healthCheck",
-                    Some(check(server)).filter(|it| Some(it.rendered()) != usual),
-                )
+                .number("maxConnections", max_connections)
+                .nested("healthCheck", has_own_check.then_some(check))
                 .node()
         });
+
         self.map
             .texts("vip", self.vips)
             .texts("listen", self.listen)
@@ -94,7 +104,7 @@ impl Balancer<'_> {
             // Backends already allow the host's address, and may have the VIP on their own loopback.
             .text("natSource", (!is_proxied).then_some("node"))
             .text("allDown", Some("refuse"))
-            .nested("healthCheck", common)
+            .nested("healthCheck", common_check)
             .list("backends", backends)
             .node()
     }
@@ -112,7 +122,14 @@ pub(super) fn check_server_count(section: &Statement, count: usize) -> Result<()
 
 /// Adds a check that greets a mail server (RFC 5321 §4.3).
 pub(super) fn smtp(check: Map, greeting: &str) -> Map {
-    let step = |send: Option<&str>| Map::default().text("send", send.map(|it| format!("{it}\r\n")));
-    let answered = |send| step(send).text("expectRegex", Some(r"(?m)^2\d\d[ \r]")).node();
-    check.list("steps", [answered(None), answered(Some(greeting)), step(Some("QUIT")).node()])
+    const SUCCESS: &str = r"(?m)^2\d\d[ \r]";
+
+    let banner = Map::default().text("expectRegex", Some(SUCCESS));
+    let hello = smtp_command(greeting).text("expectRegex", Some(SUCCESS));
+    let quit = smtp_command("QUIT");
+    check.list("steps", [banner.node(), hello.node(), quit.node()])
+}
+
+fn smtp_command(command: &str) -> Map {
+    Map::default().text("send", Some(format!("{command}\r\n")))
 }

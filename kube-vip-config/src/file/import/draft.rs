@@ -60,7 +60,7 @@ impl<'a> Draft<'a> {
     pub(super) fn has_flag(&self, key: &str) -> bool {
         let mut root = Map::default().node();
         self.flags.apply_to(&mut root);
-        matches!(root.value, Value::Map(entries) if entries.iter().any(|it| it.is(key)))
+        matches!(root.value, Value::Map(entries) if entries.iter().any(|entry| entry.is(key)))
     }
 
     pub(super) fn has_vips(&self) -> bool {
@@ -111,7 +111,7 @@ impl<'a> Draft<'a> {
     pub(super) fn is_local(&self, address: IpAddr) -> bool {
         address.is_loopback()
             || self.environment.is_local(address)
-            || self.hosts.as_ref().is_some_and(|it| it.0 == address)
+            || self.hosts.as_ref().is_some_and(|(local, _)| *local == address)
     }
 
     /// The file with the flags applied; `None` if it would be empty.
@@ -119,11 +119,13 @@ impl<'a> Draft<'a> {
         if !self.has_vips() && self.balancers.is_empty() {
             return None;
         }
+
         let interface = self.interface.take().or_else(|| self.environment.interface());
         if interface.is_none() && !self.has_flag("interface") {
             messages.differs("the files name no interface; assuming eth0 (--interface)");
         }
-        let uses_kernel = self.balancers.iter().any(|it| !it.is_proxied());
+
+        let uses_kernel = self.balancers.iter().any(|balancer| !balancer.is_proxied());
         if uses_kernel {
             messages.differs(
                 "the kernel balances ahead of the host's firewall (limit clients with `sourceRanges`), and a backend \
@@ -131,15 +133,17 @@ impl<'a> Draft<'a> {
                  port; `forwardingMethod: proxy` avoids both",
             );
         }
-        let peer = |address: IpAddr| {
-            Map::default().text("id", Some(address)).text("address", Some(address))
-        };
-        let (local, remote) = self.hosts.take().filter(|_| uses_kernel).unzip();
+
+        let hosts = if uses_kernel { self.hosts.take() } else { None };
+        let (local, remote) = hosts.unzip();
+        let remote_peers =
+            remote.unwrap_or_default().into_iter().map(|address| peer(address).node());
+
         let mut root = Map::default()
             .text("interface", interface.as_deref().or(Some("eth0")))
             .switch("singleNode", self.groups.is_empty() && !self.has_flag("remotePeers"))
             .nested("localPeer", local.map(peer))
-            .list("remotePeers", remote.into_iter().flatten().map(|it| peer(it).node()))
+            .list("remotePeers", remote_peers)
             .list("vip", self.vip_nodes)
             .list("routes", self.routes)
             .text("election", (!self.groups.is_empty()).then_some("vrrp"))
@@ -151,4 +155,8 @@ impl<'a> Draft<'a> {
         self.flags.apply_to(&mut root);
         Some(root)
     }
+}
+
+fn peer(address: IpAddr) -> Map {
+    Map::default().text("id", Some(address)).text("address", Some(address))
 }

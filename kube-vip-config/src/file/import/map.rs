@@ -6,31 +6,38 @@ use super::statement::Statement;
 use crate::file::render;
 use crate::text::yaml::{Entry, Node, Value};
 
-/// A YAML map, and the id of the statement that it comes from.
+/// A YAML map.
 #[derive(Clone, Default)]
-pub(super) struct Map(u64, Vec<Entry>);
+pub(super) struct Map {
+    /// The id of the statement that the map comes from.
+    line: u64,
+    entries: Vec<Entry>,
+}
 
 impl Map {
     pub(super) fn of(statement: &Statement) -> Self {
-        Self(statement.id, Vec::new())
+        Self { line: statement.id, entries: Vec::new() }
+    }
+
+    /// The start of a health check of this type.
+    pub(super) fn check(statement: &Statement, kind: &str) -> Self {
+        Self::of(statement).text("type", Some(kind))
     }
 
     pub(super) fn with(mut self, key: &str, value: Option<Value>) -> Self {
-        let line = self.0;
-        self.1.extend(value.map(|value| Entry {
-            key: key.to_owned(),
-            line,
-            value: Node { line, value },
-        }));
+        if let Some(value) = value {
+            let line = self.line;
+            self.entries.push(Entry { key: key.to_owned(), line, value: Node { line, value } });
+        }
         self
     }
 
     pub(super) fn text<T: ToString>(self, key: &str, value: Option<T>) -> Self {
-        self.with(key, value.map(|it| Value::Text(it.to_string())))
+        self.with(key, value.map(|value| Value::Text(value.to_string())))
     }
 
     pub(super) fn number<T: Into<i128>>(self, key: &str, value: Option<T>) -> Self {
-        self.with(key, value.map(|it| Value::Int(it.into())))
+        self.with(key, value.map(|value| Value::Int(value.into())))
     }
 
     pub(super) fn flag(self, key: &str, value: Option<bool>) -> Self {
@@ -38,11 +45,11 @@ impl Map {
     }
 
     pub(super) fn duration(self, key: &str, value: Option<Duration>) -> Self {
-        let text = |it: Duration| match it.subsec_millis() {
-            0 => format!("{}s", it.as_secs()),
-            _ => format!("{}ms", it.as_millis()),
-        };
-        self.text(key, value.map(text))
+        let text = value.map(|duration| match duration.subsec_millis() {
+            0 => format!("{}s", duration.as_secs()),
+            _ => format!("{}ms", duration.as_millis()),
+        });
+        self.text(key, text)
     }
 
     pub(super) fn list(self, key: &str, items: impl IntoIterator<Item = Node>) -> Self {
@@ -52,14 +59,13 @@ impl Map {
 
     /// A list, or its only item.
     pub(super) fn texts<T: ToString>(self, key: &str, items: impl IntoIterator<Item = T>) -> Self {
-        let (line, mut items) = (self.0, Vec::from_iter(items));
-        match items.len() {
-            1 => self.text(key, items.pop()),
-            _ => self.list(
-                key,
-                items.iter().map(|it| Node { line, value: Value::Text(it.to_string()) }),
-            ),
+        let mut items = Vec::from_iter(items);
+        if items.len() == 1 {
+            return self.text(key, items.pop());
         }
+
+        let line = self.line;
+        self.list(key, items.iter().map(|item| Node { line, value: Value::Text(item.to_string()) }))
     }
 
     /// A key that is true or absent.
@@ -68,21 +74,21 @@ impl Map {
     }
 
     pub(super) fn nested(self, key: &str, map: Option<Self>) -> Self {
-        self.with(key, map.map(|it| Value::Map(it.1)))
+        self.with(key, map.map(|map| Value::Map(map.entries)))
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.1.is_empty()
+        self.entries.is_empty()
     }
 
     /// The content, for comparing maps from different statements.
     pub(super) fn rendered(&self) -> String {
         let mut text = String::new();
-        render::keys(&mut text, &self.1, 0);
+        render::keys(&mut text, &self.entries, 0);
         text
     }
 
     pub(super) fn node(self) -> Node {
-        Node { line: self.0, value: Value::Map(self.1) }
+        Node { line: self.line, value: Value::Map(self.entries) }
     }
 }

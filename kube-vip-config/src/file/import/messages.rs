@@ -15,13 +15,15 @@ pub(super) enum Level {
 /// Longer lists of lines or directives are cut.
 const MAX_ITEMS: usize = 24;
 
-/// The lines of each level, file and text.
 #[derive(Default)]
-pub(super) struct Messages(BTreeMap<(Level, String, String), Vec<usize>>);
+pub(super) struct Messages {
+    /// The lines of each level, file and text.
+    lines: BTreeMap<(Level, String, String), Vec<usize>>,
+}
 
 impl Messages {
     pub(super) fn add(&mut self, level: Level, (file, line): (&str, usize), text: String) {
-        self.0.entry((level, file.to_owned(), text)).or_default().push(line);
+        self.lines.entry((level, file.to_owned(), text)).or_default().push(line);
     }
 
     /// A difference that no single line causes.
@@ -29,15 +31,20 @@ impl Messages {
         self.add(Level::Different, ("", 0), text.into());
     }
 
-    fn of(&self, level: Level) -> Vec<(&String, &Vec<usize>, &String)> {
-        let all = self.0.iter().filter(|(key, _)| key.0 == level);
-        let mut all = Vec::from_iter(all.map(|((_, file, text), lines)| (file, lines, text)));
+    /// The file, lines and text of each message, in order.
+    fn at_level(&self, level: Level) -> Vec<(&String, &Vec<usize>, &String)> {
+        let mut all: Vec<_> = self
+            .lines
+            .iter()
+            .filter(|((own_level, ..), _)| *own_level == level)
+            .map(|((_, file, text), lines)| (file, lines, text))
+            .collect();
         all.sort_unstable();
         all
     }
 
     pub(super) fn lines(&self, level: Level) -> Vec<String> {
-        let texts = self.of(level).into_iter().map(|(file, lines, text)| match lines[..] {
+        let texts = self.at_level(level).into_iter().map(|(file, lines, text)| match lines[..] {
             _ if file.is_empty() => text.clone(),
             [line] => format!("{file}, line {line}: {text}"),
             _ => format!("{file}, lines {}: {text}", list(lines)),
@@ -46,13 +53,14 @@ impl Messages {
     }
 
     pub(super) fn summary(&self) -> Option<String> {
-        let keywords = Vec::from_iter(self.of(Level::NoEffect).into_iter().map(|it| it.2));
+        let keywords: Vec<_> =
+            self.at_level(Level::NoEffect).into_iter().map(|(_, _, keyword)| keyword).collect();
         (!keywords.is_empty()).then(|| printable(&list(&keywords)).into_owned())
     }
 
     /// The end of the generated file.
     pub(super) fn appendix(&self) -> String {
-        let (mut text, breaking) = (String::new(), self.lines(Level::Breaking));
+        let mut text = String::new();
         for line in self.lines(Level::Different) {
             let _ = writeln!(
                 text,
@@ -60,6 +68,8 @@ impl Messages {
                 line.replace(|c: char| !c.is_ascii(), "?")
             );
         }
+
+        let breaking = self.lines(Level::Breaking);
         if !breaking.is_empty() {
             text += "# These would break the service. kube-vip refuses this file until they are deleted.\nundecided:\n";
         }

@@ -17,7 +17,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Error, Result, anyhow, ensure};
 
 use self::draft::Draft;
 use self::messages::{Level, Messages};
@@ -123,8 +123,10 @@ pub fn convert_with(
     environment: &dyn Environment,
     options: Options,
 ) -> Result<Conversion> {
-    let (mut parser, mut messages) = (Parser::new(environment), Messages::default());
-    let (mut of_keepalived, mut of_haproxy) = (Vec::new(), Vec::new());
+    let mut parser = Parser::new(environment);
+    let mut messages = Messages::default();
+    let mut of_keepalived = Vec::new();
+    let mut of_haproxy = Vec::new();
     for path in paths {
         match parser.parse(path)? {
             (_, statements) if statements.is_empty() => {
@@ -134,6 +136,7 @@ pub fn convert_with(
             (Dialect::HaProxy, statements) => of_haproxy.extend(statements),
         }
     }
+
     let mut draft = Draft::new(flags, environment, options);
     let instances = keepalived::Instances::read(&of_keepalived, &mut draft)?;
     let fate = haproxy::convert(&of_haproxy, &mut draft)?;
@@ -141,40 +144,50 @@ pub fn convert_with(
         messages.differs(haproxy::KERNEL_TRADE_OFF);
     }
     instances.convert(&fate, &mut draft)?;
-    of_keepalived.iter().for_each(|it| it.report(keepalived::effect, &mut messages));
+
+    for statement in &of_keepalived {
+        statement.report(keepalived::effect, &mut messages);
+    }
     let kept = if let haproxy::Fate::Kept(reason) = fate { Some(reason) } else { None };
-    match &kept {
-        Some(reason) => ensure!(
+    if let Some(reason) = &kept {
+        ensure!(
             draft.has_vips(),
             "nothing to import: {reason}, so keep HAProxy; for a VIP in front of it, add keepalived's file or --vip"
-        ),
-        None => of_haproxy.iter().for_each(|it| it.report(haproxy::effect, &mut messages)),
-    }
-    let Some(root) = draft.finish(&mut messages) else {
-        let cause = [Level::Breaking, Level::Different]
-            .into_iter()
-            .flat_map(|it| messages.lines(it))
-            .next();
-        bail!(
-            "nothing to import: {}",
-            cause.as_deref().unwrap_or("found no vrrp_instance, virtual_server or frontend")
         );
-    };
+    } else {
+        for statement in &of_haproxy {
+            statement.report(haproxy::effect, &mut messages);
+        }
+    }
+
+    let root = draft.finish(&mut messages).ok_or_else(|| nothing_to_import(&messages))?;
     let config = top_level::read_tree(&root, "", "localhost", flags).map_err(|error| {
-        let id = error.problems().first().and_then(|it| it.line);
+        let id = error.problems().first().and_then(|problem| problem.line);
         match of_keepalived.iter().chain(&of_haproxy).find_map(|statement| statement.find(id?)) {
             Some(statement) => statement.error(error),
             None => error.into(),
         }
     })?;
-    let (breaking, different) = (messages.lines(Level::Breaking), messages.lines(Level::Different));
+
+    let breaking = messages.lines(Level::Breaking);
+    let different = messages.lines(Level::Different);
     let head = if kept.is_some() {
         "# HAProxy must keep running: this file only replaces keepalived.\n"
     } else {
         ""
     };
-    let keeps_haproxy =
-        kept.map(|it| format!("keep HAProxy, and disable only keepalived: {}", printable(&it)));
+    let keeps_haproxy = kept
+        .map(|reason| format!("keep HAProxy, and disable only keepalived: {}", printable(&reason)));
     let yaml = head.to_owned() + &render::file(&root, &config) + &messages.appendix();
     Ok(Conversion { yaml, breaking, different, no_effect: messages.summary(), keeps_haproxy })
+}
+
+/// The error for an empty result, with the gravest message as its cause.
+fn nothing_to_import(messages: &Messages) -> Error {
+    let cause = [Level::Breaking, Level::Different]
+        .into_iter()
+        .flat_map(|level| messages.lines(level))
+        .next();
+    let cause = cause.as_deref().unwrap_or("found no vrrp_instance, virtual_server or frontend");
+    anyhow!("nothing to import: {cause}")
 }

@@ -57,11 +57,14 @@ impl Statement {
 
     /// Whether the statement starts with one of the `|`-separated keywords. A final `*` matches the rest of a word.
     pub(super) fn is(&self, keywords: &str) -> bool {
-        let matches = |(index, word): (usize, &str)| match word.strip_suffix('*') {
+        keywords.split('|').any(|keyword| self.starts_with(keyword))
+    }
+
+    fn starts_with(&self, keyword: &str) -> bool {
+        keyword.split(' ').enumerate().all(|(index, word)| match word.strip_suffix('*') {
             Some(prefix) => self.peek(index).starts_with(prefix),
             None => self.peek(index) == word,
-        };
-        keywords.split('|').any(|keyword| keyword.split(' ').enumerate().all(matches))
+        })
     }
 
     /// Imports the option `name` and its value.
@@ -94,8 +97,10 @@ impl Statement {
 
     /// The last child with one of the `|`-separated keywords.
     pub(super) fn child(&self, keywords: &str) -> Option<&Self> {
-        let matches =
-            self.children.iter().filter(|child| keywords.split('|').any(|it| child.take(it)));
+        let matches = self
+            .children
+            .iter()
+            .filter(|child| keywords.split('|').any(|keyword| child.take(keyword)));
         matches.reduce(|earlier, later| {
             earlier.ignore();
             later
@@ -103,8 +108,10 @@ impl Statement {
     }
 
     pub(super) fn value<T: FromStr>(&self, keywords: &str) -> Result<Option<T>> {
+        let Some(child) = self.child(keywords) else { return Ok(None) };
         // keepalived ignores further words, and people put remarks there.
-        self.child(keywords).inspect(|it| it.take_all()).map(|child| child.parse(1)).transpose()
+        child.take_all();
+        child.parse(1).map(Some)
     }
 
     /// Records how the imported form differs.
@@ -154,26 +161,32 @@ impl Statement {
 
     /// Reports the notes and everything that was not imported.
     pub(super) fn report(&self, effect: fn(&Self) -> Effect, out: &mut Messages) {
-        let (used, mut notes) = (self.used.borrow(), self.notes.borrow().clone());
+        let used = self.used.borrow();
+        let mut notes = self.notes.borrow().clone();
         let is_omitted = self.skipped.get() || used.is_empty();
         if !is_omitted {
             // Only the first is shown, since its value may be a password.
-            let unused =
-                (0..self.words.len()).find(|it| !used.contains(it)).map(|it| quote(self.peek(it)));
-            notes.extend(unused.map(|word| {
-                (Level::Breaking, format!("{word} is unknown here, and was not imported"))
-            }));
-            notes.extend(self.caveat.map(|text| (Level::Breaking, text.to_owned())));
+            if let Some(index) = (0..self.words.len()).find(|index| !used.contains(index)) {
+                let word = quote(self.peek(index));
+                notes.insert((
+                    Level::Breaking,
+                    format!("{word} is unknown here, and was not imported"),
+                ));
+            }
+            if let Some(caveat) = self.caveat {
+                notes.insert((Level::Breaking, caveat.to_owned()));
+            }
         } else if notes.is_empty() {
             let (level, text) =
                 effect(self).unwrap_or((Level::Breaking, "unknown here, and was not imported"));
             notes.insert((level, text.to_owned()));
         }
-        let keyword = shorten(&if self.is("option") {
-            format!("option {}", self.peek(1))
+
+        let keyword = if self.is("option") {
+            shorten(&format!("option {}", self.peek(1)))
         } else {
-            self.peek(0).to_owned()
-        });
+            shorten(self.peek(0))
+        };
         for (level, note) in notes {
             let text = if level == Level::NoEffect {
                 keyword.clone()
@@ -182,6 +195,11 @@ impl Statement {
             };
             out.add(level, (&self.file, self.line), text);
         }
-        self.children.iter().filter(|_| !is_omitted).for_each(|child| child.report(effect, out));
+
+        if !is_omitted {
+            for child in &self.children {
+                child.report(effect, out);
+            }
+        }
     }
 }

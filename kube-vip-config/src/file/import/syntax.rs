@@ -39,6 +39,17 @@ pub(super) enum Dialect {
     HaProxy,
 }
 
+impl Dialect {
+    fn detect(text: &str) -> Self {
+        let mut keywords = text.lines().filter_map(|line| line.split_whitespace().next());
+        if keywords.any(|keyword| HAPROXY_SECTIONS.contains(&keyword)) {
+            Self::HaProxy
+        } else {
+            Self::Keepalived
+        }
+    }
+}
+
 pub(super) struct Parser<'a> {
     environment: &'a dyn Environment,
     bytes: usize,
@@ -63,12 +74,9 @@ impl<'a> Parser<'a> {
 
     pub(super) fn parse(&mut self, path: &Path) -> Result<(Dialect, Vec<Statement>)> {
         let text = self.read(path)?;
-        let is_section = |line: &str| {
-            line.split_whitespace().next().is_some_and(|it| HAPROXY_SECTIONS.contains(&it))
-        };
-        let dialect =
-            if text.lines().any(is_section) { Dialect::HaProxy } else { Dialect::Keepalived };
+        let dialect = Dialect::detect(&text);
         self.parse_text(&text, path, dialect, 0)?;
+
         match self.open.last() {
             Some(block) => Err(block.error("missing }")),
             None => Ok((dialect, std::mem::take(&mut self.top_level))),
@@ -79,12 +87,15 @@ impl<'a> Parser<'a> {
         let shown = path.display();
         let bytes =
             self.environment.read(path).with_context(|| format!("failed to read {shown}"))?;
-        (self.bytes, self.files) = (self.bytes + bytes.len(), self.files + 1);
+
+        self.bytes += bytes.len();
+        self.files += 1;
         ensure!(
             self.bytes <= MAX_BYTES && self.files <= MAX_FILES,
             "{shown}: the input exceeds {} MiB or {MAX_FILES} files",
             MAX_BYTES >> 20
         );
+
         // Both programs accept any bytes in comments. Elsewhere they are rejected later.
         let text = encoding::decode(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes));
         ensure!(!text.contains('\0'), "{shown}: not a text file; save it as UTF-8");
@@ -104,6 +115,7 @@ impl<'a> Parser<'a> {
             let (words, caveat) = split(text, dialect).map_err(error)?;
             let is_brace =
                 |word: &String| dialect == Dialect::Keepalived && (word == "{" || word == "}");
+
             for part in words.split_inclusive(is_brace) {
                 let mut words = part.to_vec();
                 let brace = words.pop_if(|word| is_brace(word));
@@ -126,7 +138,9 @@ impl<'a> Parser<'a> {
                         Dialect::HaProxy => self.add_haproxy(statement)?,
                     }
                 }
-                brace.map_or(Ok(()), |brace| self.nest(brace == "{")).map_err(error)?;
+                if let Some(brace) = brace {
+                    self.apply_brace(&brace).map_err(error)?;
+                }
             }
         }
         Ok(())
@@ -136,8 +150,8 @@ impl<'a> Parser<'a> {
         self.open.last_mut().map_or(&mut self.top_level, |block| &mut block.children)
     }
 
-    fn nest(&mut self, opens: bool) -> Result<(), &'static str> {
-        if opens {
+    fn apply_brace(&mut self, brace: &str) -> Result<(), &'static str> {
+        if brace == "{" {
             let block = self.current_block().pop().ok_or("unexpected {")?;
             self.open.push(block);
         } else {
@@ -149,23 +163,27 @@ impl<'a> Parser<'a> {
 
     fn add_keepalived(&mut self, statement: Statement, path: &Path, depth: usize) -> Result<()> {
         if statement.peek(0).starts_with(['@', '$', '~'])
-            || statement.words.iter().any(|it| it.starts_with("${"))
+            || statement.words.iter().any(|word| word.starts_with("${"))
         {
             return Err(statement.error(
                 "conditions and parameters are not supported; write them out for this host",
             ));
         }
-        if !matches!(
+
+        let is_include = matches!(
             statement.peek(0).strip_prefix("include"),
             Some("" | "r" | "m" | "w" | "b" | "a")
-        ) {
+        );
+        if !is_include {
             self.current_block().push(statement);
             return Ok(());
         }
+
         ensure!(
             depth < MAX_INCLUDE_DEPTH,
             statement.error(format!("more than {MAX_INCLUDE_DEPTH} levels of includes"))
         );
+
         let files = self.environment.glob(&path.with_file_name(statement.word(1)?));
         if files.is_empty() {
             let level =
@@ -173,10 +191,12 @@ impl<'a> Parser<'a> {
             statement.skip(level, "no file matches");
             self.top_level.push(statement);
         }
-        files.iter().try_for_each(|file| {
+
+        for file in &files {
             let text = self.read(file)?;
-            self.parse_text(&text, file, Dialect::Keepalived, depth + 1)
-        })
+            self.parse_text(&text, file, Dialect::Keepalived, depth + 1)?;
+        }
+        Ok(())
     }
 
     fn add_haproxy(&mut self, statement: Statement) -> Result<()> {
@@ -184,14 +204,13 @@ impl<'a> Parser<'a> {
             statement.peek(0) != ".if",
             statement.error("conditions are not supported; write them out for this host")
         );
+
         if HAPROXY_SECTIONS.contains(&statement.peek(0)) {
             self.top_level.push(statement);
         } else {
-            self.top_level
-                .last_mut()
-                .ok_or_else(|| statement.error("not in a section"))?
-                .children
-                .push(statement);
+            let section =
+                self.top_level.last_mut().ok_or_else(|| statement.error("not in a section"))?;
+            section.children.push(statement);
         }
         Ok(())
     }
@@ -203,21 +222,26 @@ fn split(
     dialect: Dialect,
 ) -> Result<(Vec<String>, Option<&'static str>), &'static str> {
     let is_haproxy = dialect == Dialect::HaProxy;
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    let (mut characters, mut caveat) = (line.chars().peekable(), None);
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote = None;
+    let mut caveat = None;
+    let mut characters = line.chars().peekable();
+
     while let Some(character) = characters.next() {
         let next = characters.peek().copied();
         match character {
             char::REPLACEMENT_CHARACTER => return Err("invalid character; save the file as UTF-8"),
             '\\' if is_haproxy && quote != Some('\'') => {
                 let escaped = unescape(&mut characters).ok_or("invalid escape sequence")?;
-                caveat =
-                    caveat.or((!escaped.is_ascii()).then_some("a byte above 0x7f needs `sendHex`"));
+                if !escaped.is_ascii() {
+                    caveat.get_or_insert("a byte above 0x7f needs `sendHex`");
+                }
                 word.get_or_insert_default().push(escaped);
             }
             '$' if is_haproxy
                 && quote == Some('"')
-                && next.is_some_and(|it| it == '{' || it.is_alphabetic()) =>
+                && next.is_some_and(|next| next == '{' || next.is_alphabetic()) =>
             {
                 caveat = Some(
                     "an environment variable was copied as text; write its value into the result",
@@ -232,7 +256,8 @@ fn split(
             '"' => quote = Some(character),
             // keepalived honours single quotes only in commands.
             '\'' if is_haproxy
-                || word.is_none() && words.first().is_some_and(|it| it != "auth_pass") =>
+                || word.is_none()
+                    && words.first().is_some_and(|keyword| keyword != "auth_pass") =>
             {
                 quote = Some(character);
             }
@@ -245,17 +270,23 @@ fn split(
             _ => word.get_or_insert_default().push(character),
         }
     }
+
     words.extend(word);
     if quote.is_some() { Err("missing closing quote") } else { Ok((words, caveat)) }
 }
 
 /// Reads what follows a backslash. Before other characters it stays (HAProxy's configuration manual, §2.2).
 fn unescape(rest: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Option<char> {
-    Some(match rest.next_if(|it| " #\\'\"$rntx".contains(*it)) {
-        Some('r') => '\r',
-        Some('n') => '\n',
-        Some('t') => '\t',
-        Some('x') => char::from_u32(rest.next()?.to_digit(16)? * 16 + rest.next()?.to_digit(16)?)?,
-        other => other.unwrap_or('\\'),
-    })
+    match rest.next_if(|next| " #\\'\"$rntx".contains(*next)) {
+        Some('r') => Some('\r'),
+        Some('n') => Some('\n'),
+        Some('t') => Some('\t'),
+        Some('x') => {
+            let high = rest.next()?.to_digit(16)?;
+            let low = rest.next()?.to_digit(16)?;
+            char::from_u32(high * 16 + low)
+        }
+        Some(escaped) => Some(escaped),
+        None => Some('\\'),
+    }
 }

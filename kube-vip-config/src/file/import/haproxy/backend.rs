@@ -16,6 +16,7 @@ use crate::file::import::draft::Draft;
 use crate::file::import::statement::Statement;
 
 const SECOND: Duration = Duration::from_secs(1);
+const MAX_AFFINITY_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// `has_other_ports`: the frontend has further load balancers.
 pub(super) fn complete<'a>(
@@ -34,6 +35,7 @@ pub(super) fn complete<'a>(
     if let Some(other) = lines.iter().find(|line| line.proxy_protocol() != proxy_protocol) {
         return Err(out_of_scope(other.line, "`send-proxy` on only some servers"));
     }
+
     let closes_failed = lines.iter().any(|line| line.has("on-marked-down"));
     let closes_backups = lines.iter().any(|line| line.has("on-marked-up"));
     let slow_start =
@@ -174,49 +176,22 @@ impl Choice {
             uses_all_backups: backend.get("option allbackups").is_some(),
             ..Self::default()
         };
-        servers.sort_by_key(|it| it.is_backup);
-        let has_choice =
-            servers.iter().filter(|it| !it.is_backup || choice.uses_all_backups).count() > 1
-                || lines.iter().any(|it| it.line.is("server-template"));
-        if let Some(balance) =
-            backend.get("balance").inspect(|it| it.take_all()).filter(|_| has_choice)
-        {
-            match (balance.peek(1), balance.peek(2)) {
-                ("" | "roundrobin" | "static-rr", _) => {}
-                (random, _) if random.starts_with("random") => {}
-                ("source", _) | ("hash", "src") => {
-                    choice.algorithm = Some("source");
-                    balance.differs("clients are hashed to other servers than by HAProxy");
-                }
-                ("leastconn", _) => choice.algorithm = Some("leastconn"),
-                ("first", _) if !lines.iter().any(|it| it.has("maxconn")) => {
-                    servers.iter_mut().skip(1).for_each(|it| it.is_backup = true);
-                    choice.uses_all_backups = false;
-                }
-                ("first", _) => choice.algorithm = Some("first"),
-                _ => return Err(out_of_scope(balance, "this algorithm")),
+        servers.sort_by_key(|server| server.is_backup);
+
+        let candidates =
+            servers.iter().filter(|server| !server.is_backup || choice.uses_all_backups);
+        let has_choice = candidates.count() > 1
+            || lines.iter().any(|options| options.line.is("server-template"));
+        if let Some(balance) = backend.get("balance") {
+            balance.take_all();
+            if has_choice {
+                choice.apply_balance(balance, lines, servers)?;
             }
         }
-        for stick in backend.matching("stick on|stick match").inspect(|it| it.take_all()) {
-            match (stick.peek(2), stick.words.len()) {
-                ("src", 3) => {
-                    let table = backend.get("stick-table").inspect(|it| it.take_all());
-                    let expiry =
-                        table.map(|it| it.argument::<Time>(1, "expire")).transpose()?.flatten();
-                    if expiry.as_ref().is_some_and(|it| it.0 > Duration::from_hours(24)) {
-                        stick.differs("a client's backend is remembered for 24 hours at most");
-                    }
-                    choice.affinity_timeout =
-                        expiry.map(|it| it.0.clamp(SECOND, Duration::from_hours(24)));
-                    choice.has_affinity = true;
-                }
-                // All clients share one entry, which keeps even a backup in use.
-                ("dst" | "dst_port" | "be_id" | "int(1)", 3) => {
-                    servers.iter_mut().for_each(|it| it.is_backup = false);
-                    choice.algorithm = Some("single");
-                }
-                _ => return Err(out_of_scope(stick, "this rule")),
-            }
+
+        for stick in backend.matching("stick on|stick match") {
+            stick.take_all();
+            choice.apply_stick_rule(stick, backend, servers)?;
         }
 
         // A stick table keeps its clients on a backup after the regular servers have returned.
@@ -225,4 +200,66 @@ impl Choice {
         }
         Ok(choice)
     }
+
+    fn apply_balance(
+        &mut self,
+        balance: &Statement,
+        lines: &[Options<'_>],
+        servers: &mut [Server<'_>],
+    ) -> Result<()> {
+        match (balance.peek(1), balance.peek(2)) {
+            ("" | "roundrobin" | "static-rr", _) => {}
+            (random, _) if random.starts_with("random") => {}
+            ("source", _) | ("hash", "src") => {
+                self.algorithm = Some("source");
+                balance.differs("clients are hashed to other servers than by HAProxy");
+            }
+            ("leastconn", _) => self.algorithm = Some("leastconn"),
+            ("first", _) if !lines.iter().any(|options| options.has("maxconn")) => {
+                for server in servers.iter_mut().skip(1) {
+                    server.is_backup = true;
+                }
+                self.uses_all_backups = false;
+            }
+            ("first", _) => self.algorithm = Some("first"),
+            _ => return Err(out_of_scope(balance, "this algorithm")),
+        }
+        Ok(())
+    }
+
+    fn apply_stick_rule(
+        &mut self,
+        stick: &Statement,
+        backend: &Proxy<'_>,
+        servers: &mut [Server<'_>],
+    ) -> Result<()> {
+        match (stick.peek(2), stick.words.len()) {
+            ("src", 3) => {
+                let expiry = stick_table_expiry(backend)?;
+                if expiry.is_some_and(|expiry| expiry > MAX_AFFINITY_TIMEOUT) {
+                    stick.differs("a client's backend is remembered for 24 hours at most");
+                }
+
+                self.affinity_timeout =
+                    expiry.map(|expiry| expiry.clamp(SECOND, MAX_AFFINITY_TIMEOUT));
+                self.has_affinity = true;
+            }
+            // All clients share one entry, which keeps even a backup in use.
+            ("dst" | "dst_port" | "be_id" | "int(1)", 3) => {
+                for server in servers {
+                    server.is_backup = false;
+                }
+                self.algorithm = Some("single");
+            }
+            _ => return Err(out_of_scope(stick, "this rule")),
+        }
+        Ok(())
+    }
+}
+
+fn stick_table_expiry(backend: &Proxy<'_>) -> Result<Option<Duration>> {
+    let Some(table) = backend.get("stick-table") else { return Ok(None) };
+    table.take_all();
+    let expiry = table.argument::<Time>(1, "expire")?;
+    Ok(expiry.map(|Time(duration)| duration))
 }

@@ -15,35 +15,14 @@ use crate::file::import::map::Map;
 use crate::file::import::statement::Statement;
 
 pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u16) -> Result<Map> {
-    let option = backend.get(CHECKS).inspect(|it| it.take_all());
+    let option = backend.get(CHECKS).inspect(|option| option.take_all());
     let rules = rules(backend, option);
     let connection = Connection::read(server, &rules)?;
-    let of_type = |kind| Map::of(server.line).text("type", Some(kind));
-    let plain = of_type(if connection.is_tls { "tls" } else { "tcp" });
-    let check = match option.map(|it| (it, it.peek(1))) {
-        None | Some((_, "tcp-check")) => dialogue(plain, &rules)?,
-        Some((option, "httpchk")) => http(
-            of_type(if connection.is_tls { "https" } else { "http" }),
-            option,
-            &rules,
-            connection.name.clone(),
-        )?,
-        Some((option, "smtpchk")) => {
-            smtp(plain, &option.words.get(2..4).map_or("HELO localhost".into(), |it| it.join(" ")))
-        }
-        Some((_, "ssl-hello-chk")) if connection.is_tls => plain,
-        Some((_, "redis-check")) => of_type("redis"),
-        Some((option, _)) if connection.is_tls => {
-            return Err(out_of_scope(option, "this check over TLS"));
-        }
-        Some((_, "ssl-hello-chk")) => of_type("tls-hello"),
-        Some((option, "mysql-check")) => of_type("mysql").text("user", option.words.get(3)),
-        Some((option, "pgsql-check")) => of_type("postgresql").text("user", option.words.get(3)),
-        Some((option, _)) => return Err(out_of_scope(option, "this check")),
-    };
+    let check = protocol_keys(server.line, option, &rules, &connection)?;
+
     if connection.is_tls
         && server.has("ca-file")
-        && server.value::<String>("verify")?.is_none_or(|it| it != "none")
+        && server.value::<String>("verify")?.is_none_or(|verify| verify != "none")
     {
         server.line.differs("the check verifies no certificate; set `caFile` for that");
     }
@@ -54,25 +33,57 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
     }
 
     let period = server.time("inter")?.unwrap_or(Duration::from_secs(2));
-    let timeout = backend.get("timeout check").map(|it| it.parse::<Time>(2)).transpose()?;
+    let timeout = backend.get("timeout check").map(|line| line.parse::<Time>(2)).transpose()?;
+    let timeout = match timeout {
+        Some(Time(timeout)) if timeout.as_millis() >= 100 => timeout,
+        _ => period,
+    };
     let is_http = option.is_some_and(|option| option.is("option httpchk"));
     let server_name = if connection.is_tls && !is_http { connection.name } else { None };
 
     Ok(check
         .text("host", server_name.filter(|name| is_dns_name(name)))
         .switch("insecureSkipVerify", connection.is_tls)
-        .number("port", connection.port.filter(|it| *it != server_port))
+        .number("port", connection.port.filter(|port| *port != server_port))
         .text("proxyProtocol", connection.proxy_protocol)
         .duration("period", Some(period))
         .text("periodFrom", Some("end"))
         .duration("downPeriod", server.time("downinter")?)
         .duration("fastPeriod", server.time("fastinter")?)
-        .duration(
-            "timeout",
-            timeout.map(|it| it.0).filter(|it| it.as_millis() >= 100).or(Some(period)),
-        )
+        .duration("timeout", Some(timeout))
         .number("fall", server.value::<u32>("fall")?)
         .number("rise", server.value::<u32>("rise")?))
+}
+
+/// The check's type, and what it sends and expects.
+fn protocol_keys(
+    server: &Statement,
+    option: Option<&Statement>,
+    rules: &[&Statement],
+    connection: &Connection,
+) -> Result<Map> {
+    let plain = Map::check(server, if connection.is_tls { "tls" } else { "tcp" });
+    let Some(option) = option else { return dialogue(plain, rules) };
+
+    match option.peek(1) {
+        "tcp-check" => dialogue(plain, rules),
+        "httpchk" => {
+            let check = Map::check(server, if connection.is_tls { "https" } else { "http" });
+            http(check, option, rules, connection.name.clone())
+        }
+        "smtpchk" => {
+            let greeting =
+                option.words.get(2..4).map_or("HELO localhost".into(), |words| words.join(" "));
+            Ok(smtp(plain, &greeting))
+        }
+        "ssl-hello-chk" if connection.is_tls => Ok(plain),
+        "redis-check" => Ok(Map::check(server, "redis")),
+        _ if connection.is_tls => Err(out_of_scope(option, "this check over TLS")),
+        "ssl-hello-chk" => Ok(Map::check(server, "tls-hello")),
+        "mysql-check" => Ok(Map::check(server, "mysql").text("user", option.words.get(3))),
+        "pgsql-check" => Ok(Map::check(server, "postgresql").text("user", option.words.get(3))),
+        _ => Err(out_of_scope(option, "this check")),
+    }
 }
 
 /// The `http-check` or `tcp-check` lines of an option. A section's own replace those of `defaults`.
@@ -82,15 +93,20 @@ fn rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a Stateme
         Some(option) if option.is("option tcp-check") => ("tcp-check", option),
         _ => return Vec::new(),
     };
-    let mut rules = Vec::from_iter(
-        backend.matching(keyword).filter(|it| !["comment", "send-state"].contains(&it.peek(1))),
-    );
-    let is_own = |it: &Statement| it.id > backend.section.id;
-    if is_own(option) || rules.iter().any(|it| is_own(it)) {
-        rules.retain(|it| is_own(it));
+
+    let mut rules: Vec<_> = backend
+        .matching(keyword)
+        .filter(|rule| !["comment", "send-state"].contains(&rule.peek(1)))
+        .collect();
+    let is_own = |line: &Statement| line.id > backend.section.id;
+    if is_own(option) || rules.iter().any(|rule| is_own(rule)) {
+        rules.retain(|rule| is_own(rule));
     }
+
+    // Reading a word marks it as imported.
     for rule in &rules {
-        let _ = (rule.word(1), rule.argument::<String>(2, "comment"));
+        let _ = rule.word(1);
+        let _ = rule.argument::<String>(2, "comment");
     }
     rules
 }
@@ -105,27 +121,43 @@ struct Connection {
 impl Connection {
     fn read(server: &Options<'_>, rules: &[&Statement]) -> Result<Self> {
         let is_like_traffic = !server.has("port") && !server.has("addr");
+        let check_protocol = server.proxy_protocol().unwrap_or("v1");
+        let proxy_protocol = if server.has("check-send-proxy") {
+            Some(check_protocol)
+        } else if is_like_traffic {
+            server.proxy_protocol()
+        } else {
+            None
+        };
         let mut connection = Self {
             port: server.value("port")?,
             is_tls: server.has("check-ssl"),
             name: server.value("check-sni")?,
-            proxy_protocol: match server.has("check-send-proxy") {
-                true => server.proxy_protocol().or(Some("v1")),
-                false => server.proxy_protocol().filter(|_| is_like_traffic),
-            },
+            proxy_protocol,
         };
-        for (index, rule) in rules.iter().enumerate().filter(|(_, it)| it.peek(1) == "connect") {
+
+        for (index, rule) in rules.iter().enumerate().filter(|(_, rule)| rule.peek(1) == "connect")
+        {
             if index > 0 || rule.option(2, "addr").is_some() {
                 return Err(out_of_scope(rule, "a check with further connections"));
             }
+
             let inherits = rule.option(2, "default").is_some();
-            let _ = (rule.option(2, "linger"), rule.argument::<String>(2, "alpn")?);
-            let header = rule.option(2, "send-proxy").and(server.proxy_protocol().or(Some("v1")));
+            rule.option(2, "linger");
+            rule.argument::<String>(2, "alpn")?;
+            let proxy_protocol = if rule.option(2, "send-proxy").is_some() {
+                Some(check_protocol)
+            } else if inherits {
+                connection.proxy_protocol
+            } else {
+                None
+            };
+
             connection = Self {
                 port: rule.argument(2, "port")?.or(connection.port),
                 is_tls: rule.option(2, "ssl").is_some() || inherits && connection.is_tls,
                 name: rule.argument(2, "sni")?.or(connection.name),
-                proxy_protocol: header.or(connection.proxy_protocol.filter(|_| inherits)),
+                proxy_protocol,
             };
         }
         Ok(connection)
@@ -133,15 +165,17 @@ impl Connection {
 }
 
 fn dialogue(check: Map, rules: &[&Statement]) -> Result<Map> {
-    let steps = rules.iter().filter(|it| it.peek(1) != "connect").map(|rule| {
+    let mut steps = Vec::new();
+    for rule in rules {
         let step = match rule.peek(1) {
+            "connect" => continue,
             "send" => Map::of(rule).text("send", Some(rule.word(2)?)),
             "send-binary" => Map::of(rule).text("sendHex", Some(rule.word(2)?)),
             _ => Expectation::read(rule)?.add_to(Map::of(rule))?,
         };
-        Ok(step.node())
-    });
-    Ok(check.list("steps", steps.collect::<Result<Vec<_>>>()?))
+        steps.push(step.node());
+    }
+    Ok(check.list("steps", steps))
 }
 
 fn http(
@@ -150,73 +184,128 @@ fn http(
     rules: &[&Statement],
     name: Option<String>,
 ) -> Result<Map> {
-    let (mut method, mut path) = match &option.words[2..] {
-        [] => ("OPTIONS".to_owned(), "/".to_owned()),
-        [path] => ("OPTIONS".to_owned(), path.clone()),
-        [method, path, ..] => (method.clone(), path.clone()),
-    };
-    // Older files hide headers behind the version, and newer ones may add the host.
-    let mut headers = Vec::from_iter(
-        option.peek(4).lines().skip(1).filter(|it| !it.is_empty()).map(str::to_owned),
-    );
-    let mut is_http_1_1 = option.peek(4).starts_with("HTTP/1.1");
-    let (mut statuses, mut has_body) = (Vec::from_iter(100..600), false);
-    for rule in rules.iter().filter(|it| it.peek(1) != "connect") {
-        if rule.peek(1) == "send" && !rule.words.iter().any(|it| it == "body" || it.contains("%["))
-        {
-            method = rule.argument(2, "meth")?.unwrap_or(method);
-            path = rule.argument(2, "uri")?.unwrap_or(path);
-            if let Some(version) = rule.argument::<String>(2, "ver")? {
-                is_http_1_1 = version != "HTTP/1.0";
+    let mut request = Request::of_option(option);
+    let mut statuses = Vec::from_iter(100..600);
+    let mut expects_body = false;
+    for rule in rules {
+        match rule.peek(1) {
+            "connect" => {}
+            "send" if !rule.words.iter().any(|word| word == "body" || word.contains("%[")) => {
+                request.apply_send_rule(rule)?;
             }
-            for index in
-                (2..rule.words.len()).filter(|it| rule.peek(*it) == "hdr" && rule.word(*it).is_ok())
-            {
-                headers.push(format!("{}: {}", rule.word(index + 1)?, rule.word(index + 2)?));
-            }
-        } else if rule.peek(1) == "disable-on-404" {
-            rule.differs("a server that answers 404 counts as down");
-        } else {
-            let expectation = Expectation::read(rule)?;
-            if expectation.kind.ends_with("status") {
-                expectation.narrow(&mut statuses)?;
-            } else if std::mem::replace(&mut has_body, true) {
-                return Err(out_of_scope(rule, "a second expected body"));
-            } else {
-                check = expectation.add_to(check)?;
+            "disable-on-404" => rule.differs("a server that answers 404 counts as down"),
+            _ => {
+                let expectation = Expectation::read(rule)?;
+                if expectation.kind.ends_with("status") {
+                    expectation.narrow(&mut statuses)?;
+                } else if expects_body {
+                    return Err(out_of_scope(rule, "a second expected body"));
+                } else {
+                    expects_body = true;
+                    check = expectation.add_to(check)?;
+                }
             }
         }
     }
+
+    let Request { method, mut path, mut headers, is_http_1_1 } = request;
     if !path.starts_with('/') && path != "*" {
-        path = path
-            .parse::<http::Uri>()
-            .ok()
-            .and_then(|it| Some(it.path_and_query()?.to_string()))
-            .unwrap_or("/".into());
+        path = path_of_uri(&path).unwrap_or("/".into());
         option.differs(format!("the check asks for {}", crate::text::quote(&path)));
     }
+
     // HAProxy makes up no Host header. A server that accepts that speaks HTTP/1.0, where our check sends none either.
-    let has_host = option.words.len() > 5
-        || headers.iter().any(|header| header.to_ascii_lowercase().starts_with("host:"));
+    let has_host = option.words.len() > 5 || headers.iter().any(|header| is_host_header(header));
     let version = if is_http_1_1 && has_host { None } else { Some("HTTP/1.0") };
 
     // `host` is the TLS server name too, so a Host header beside another name stays a header.
-    let host = headers
-        .extract_if(.., |it| name.is_none() && it.to_ascii_lowercase().starts_with("host:"))
-        .last();
-    let host = host.map(|it| it[5..].trim().to_owned()).filter(|it| !it.is_empty());
-    let ranges = statuses.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
-        [first, .., last] => format!("{first}-{last}"),
-        _ => run[0].to_string(),
-    });
-    let has_expectation = rules.iter().any(|it| it.peek(1) == "expect");
+    let host = if name.is_none() { take_host(&mut headers) } else { None };
+
+    let has_expectation = rules.iter().any(|rule| rule.peek(1) == "expect");
+    let ranges = if has_expectation { status_ranges(&statuses) } else { Vec::new() };
+
     Ok(check
-        .text("method", Some(method).filter(|it| it != "GET"))
+        .text("method", (method != "GET").then_some(method))
         .text("path", Some(path))
         .text("host", host.or(option.words.get(5).cloned()).or(name))
         .texts("headers", headers)
-        .texts("status", ranges.filter(|_| has_expectation))
+        .texts("status", ranges)
         .text("httpVersion", version))
+}
+
+fn path_of_uri(text: &str) -> Option<String> {
+    let uri: http::Uri = text.parse().ok()?;
+    Some(uri.path_and_query()?.to_string())
+}
+
+fn is_host_header(header: &str) -> bool {
+    header.to_ascii_lowercase().starts_with("host:")
+}
+
+/// Removes all Host headers, and returns the value of the last.
+fn take_host(headers: &mut Vec<String>) -> Option<String> {
+    let header = headers.extract_if(.., |header| is_host_header(header)).last()?;
+    let host = header["host:".len()..].trim();
+    (!host.is_empty()).then(|| host.to_owned())
+}
+
+/// Writes each run of consecutive statuses as a range.
+fn status_ranges(statuses: &[u16]) -> Vec<String> {
+    statuses
+        .chunk_by(|status, next| status + 1 == *next)
+        .map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => run[0].to_string(),
+        })
+        .collect()
+}
+
+/// What an HTTP check sends.
+struct Request {
+    method: String,
+    path: String,
+    headers: Vec<String>,
+    is_http_1_1: bool,
+}
+
+impl Request {
+    /// Reads `option httpchk`.
+    fn of_option(option: &Statement) -> Self {
+        let (method, path) = match &option.words[2..] {
+            [] => ("OPTIONS".to_owned(), "/".to_owned()),
+            [path] => ("OPTIONS".to_owned(), path.clone()),
+            [method, path, ..] => (method.clone(), path.clone()),
+        };
+
+        // Older files hide headers behind the version, and newer ones may add the host.
+        let version = option.peek(4);
+        let headers =
+            version.lines().skip(1).filter(|line| !line.is_empty()).map(str::to_owned).collect();
+
+        Self { method, path, headers, is_http_1_1: version.starts_with("HTTP/1.1") }
+    }
+
+    /// Reads `http-check send`.
+    fn apply_send_rule(&mut self, rule: &Statement) -> Result<()> {
+        if let Some(method) = rule.argument(2, "meth")? {
+            self.method = method;
+        }
+        if let Some(path) = rule.argument(2, "uri")? {
+            self.path = path;
+        }
+        if let Some(version) = rule.argument::<String>(2, "ver")? {
+            self.is_http_1_1 = version != "HTTP/1.0";
+        }
+
+        for index in 2..rule.words.len() {
+            if rule.peek(index) == "hdr" && rule.word(index).is_ok() {
+                let name = rule.word(index + 1)?;
+                let value = rule.word(index + 2)?;
+                self.headers.push(format!("{name}: {value}"));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// `expect [!] KIND VALUE`.
@@ -232,8 +321,10 @@ impl<'a> Expectation<'a> {
         if rule.peek(1) != "expect" {
             return Err(out_of_scope(rule, "this step"));
         }
+
         let index = if rule.word(2)? == "!" { 3 } else { 2 };
-        let (kind, value) = (rule.word(index)?.trim_start_matches('!'), rule.word(index + 1)?);
+        let kind = rule.word(index)?.trim_start_matches('!');
+        let value = rule.word(index + 1)?;
         Ok(Self { rule, is_negated: rule.peek(2).starts_with('!'), kind, value })
     }
 
@@ -241,7 +332,7 @@ impl<'a> Expectation<'a> {
         let regex = match self.kind {
             "string" if !self.is_negated => return Ok(map.text("expect", Some(self.value))),
             "string" => Some(Pattern::escape(self.value.as_bytes())),
-            "binary" => from_hex(self.value).map(|it| Pattern::escape(&it)),
+            "binary" => from_hex(self.value).map(|bytes| Pattern::escape(&bytes)),
             "rstring" => self.regex().ok().map(|_| self.value.to_owned()),
             _ => None,
         };
@@ -255,16 +346,27 @@ impl<'a> Expectation<'a> {
     }
 
     fn narrow(&self, statuses: &mut Vec<u16>) -> Result<()> {
-        let regex = (self.kind == "rstatus").then(|| self.regex()).transpose()?;
-        let is_listed = |status: &str| {
-            let mut ranges = self.value.split(',').map(|it| it.split_once('-').unwrap_or((it, it)));
-            ranges.any(|(first, last)| (first..=last).contains(&status))
-        };
+        let regex = if self.kind == "rstatus" { Some(self.regex()?) } else { None };
         statuses.retain(|status| {
             let status = status.to_string();
-            regex.as_ref().map_or_else(|| is_listed(&status), |it| it.is_match(status.as_bytes()))
-                != self.is_negated
+            let matches = match &regex {
+                Some(regex) => regex.is_match(status.as_bytes()),
+                None => self.lists(&status),
+            };
+            matches != self.is_negated
         });
-        if statuses.is_empty() { Err(self.rule.error("no status would pass")) } else { Ok(()) }
+
+        if statuses.is_empty() {
+            return Err(self.rule.error("no status would pass"));
+        }
+        Ok(())
+    }
+
+    /// Whether the value, such as `200,300-399`, includes the status.
+    fn lists(&self, status: &str) -> bool {
+        self.value.split(',').any(|range| {
+            let (first, last) = range.split_once('-').unwrap_or((range, range));
+            (first..=last).contains(&status)
+        })
     }
 }

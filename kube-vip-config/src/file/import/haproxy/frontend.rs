@@ -56,49 +56,29 @@ pub(super) fn convert<'a>(
     known: &mut Ports,
 ) -> Result<()> {
     let section = frontend.section;
-    if let Some(rule) =
-        frontend.matching("use_backend").find(|it| it.words.len() > 2 || it.peek(1).contains('%'))
-    {
-        return Err(out_of_scope(rule, "choosing a backend by rules"));
-    }
-    let backend =
-        match frontend.matching("use_backend").next().or_else(|| frontend.get("default_backend")) {
-            Some(it) => backends
-                .get(it.word(1)?)
-                .ok_or_else(|| it.error("there is no backend of this name"))?,
-            None => frontend,
-        };
+    let backend = backend_of(frontend, backends)?;
     let sections = Sections { frontend, backend, has_global_log };
-    let both = || sections.statements();
     if binds(section).next().is_none() {
         return Ok(());
     }
-    if !both().any(|it| it.is("server|server-template|redirect|http-request redirect"))
-        && both().any(|it| {
-            it.is("stats|monitor-uri|mode health|http-request use-service prometheus-exporter")
-        })
-    {
-        let reason = "is HAProxy's own page, and ends with it; see `kube-vip status`, `prometheusServer` and `healthCheckPort`";
-        section.skip(Level::Different, format!("{} {reason}", shorten(section.peek(1))));
-        for (bind, index) in binds(section) {
-            known.closed.extend(split_address(bind.peek(index)).1.parse::<u16>());
-        }
+    if is_own_page(sections) {
+        skip_own_page(section, known);
         return Ok(());
     }
 
     let ports = ports(section, draft)?;
     let is_http = sections.is_http();
-    if let Some(rule) = both().find(|line| effects::needs_haproxy(line, is_http)) {
-        return Err(out_of_scope(
-            rule,
-            if rule.is("option") { quote(rule.peek(1)) } else { "this rule".into() },
-        ));
+    if let Some(rule) = sections.statements().find(|line| effects::needs_haproxy(line, is_http)) {
+        let what = if rule.is("option") { quote(rule.peek(1)) } else { "this rule".into() };
+        return Err(out_of_scope(rule, what));
     }
     section.take_all();
     backend.section.take_all();
 
-    for line in both().filter(|line| is_http && line.is("stats uri") && line.peek(2).len() > 1) {
-        known.closed_paths.insert(line.peek(2).to_lowercase());
+    for line in sections.statements() {
+        if is_http && line.is("stats uri") && line.peek(2).len() > 1 {
+            known.closed_paths.insert(line.peek(2).to_lowercase());
+        }
     }
 
     for (range, binding) in &ports {
@@ -118,6 +98,43 @@ pub(super) fn convert<'a>(
         draft.balancers.push(balancer);
     }
     Ok(())
+}
+
+/// The section with the frontend's servers, which may be the frontend itself.
+fn backend_of<'a, 'p>(
+    frontend: &'p Proxy<'a>,
+    backends: &'p BTreeMap<&str, Proxy<'a>>,
+) -> Result<&'p Proxy<'a>> {
+    let is_conditional = |rule: &&Statement| rule.words.len() > 2 || rule.peek(1).contains('%');
+    if let Some(rule) = frontend.matching("use_backend").find(is_conditional) {
+        return Err(out_of_scope(rule, "choosing a backend by rules"));
+    }
+
+    let line = frontend.matching("use_backend").next().or_else(|| frontend.get("default_backend"));
+    let Some(line) = line else { return Ok(frontend) };
+    backends.get(line.word(1)?).ok_or_else(|| line.error("there is no backend of this name"))
+}
+
+/// Whether the sections only serve HAProxy's statistics or health.
+fn is_own_page(sections: Sections<'_, '_>) -> bool {
+    const TRAFFIC: &str = "server|server-template|redirect|http-request redirect";
+    const PAGES: &str =
+        "stats|monitor-uri|mode health|http-request use-service prometheus-exporter";
+
+    !sections.statements().any(|line| line.is(TRAFFIC))
+        && sections.statements().any(|line| line.is(PAGES))
+}
+
+fn skip_own_page(section: &Statement, known: &mut Ports) {
+    let reason = "is HAProxy's own page, and ends with it; see `kube-vip status`, `prometheusServer` and `healthCheckPort`";
+    section.skip(Level::Different, format!("{} {reason}", shorten(section.peek(1))));
+
+    for (bind, index) in binds(section) {
+        let (_, port) = split_address(bind.peek(index));
+        if let Ok(port) = port.parse() {
+            known.closed.insert(port);
+        }
+    }
 }
 
 /// A load balancer without backends.
@@ -150,14 +167,15 @@ fn listener<'a>(
 fn binds(section: &Statement) -> impl Iterator<Item = (&Statement, usize)> {
     section
         .all("bind")
-        .map(|it| (it, 1))
+        .map(|bind| (bind, 1))
         .chain(section.peek(2).contains(':').then_some((section, 2)))
 }
 
 fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRange, Binding>> {
     let mut ports: BTreeMap<PortRange, Binding> = BTreeMap::new();
     for (bind, index) in binds(section) {
-        options(bind)?;
+        import_bind_options(bind)?;
+
         for text in bind.word(index)?.split(',') {
             let (host, range) = split_address(text);
             let address = match host {
@@ -172,10 +190,11 @@ fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRang
                 return Err(out_of_scope(bind, format!("the address {}", quote(text))));
             };
 
-            let mut ranges = vec![PortRange { first, last }];
-            if (first..=last).len() <= MAX_PORTS {
-                ranges = (first..=last).map(|port| PortRange { first: port, last: port }).collect();
-            }
+            let ranges = if (first..=last).len() <= MAX_PORTS {
+                (first..=last).map(|port| PortRange { first: port, last: port }).collect()
+            } else {
+                vec![PortRange { first, last }]
+            };
 
             let is_v6only = bind.option(2, "v6only").is_some() && address == Ipv6Addr::UNSPECIFIED;
             draft.reserve(bind, ranges.len())?;
@@ -189,7 +208,7 @@ fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRang
     Ok(ports)
 }
 
-fn options(bind: &Statement) -> Result<()> {
+fn import_bind_options(bind: &Statement) -> Result<()> {
     for option in ["ssl", "accept-proxy", "accept-netscaler-cip", "interface", "namespace", "proto"]
     {
         if bind.option(2, option).is_some() {

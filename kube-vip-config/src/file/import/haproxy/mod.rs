@@ -64,10 +64,13 @@ struct Proxy<'a> {
 
 impl<'a> Proxy<'a> {
     fn new(section: &'a Statement, defaults: Option<&Self>) -> Self {
-        let mut statements = defaults.map(|it| it.statements.clone()).unwrap_or_default();
+        let mut statements =
+            defaults.map(|defaults| defaults.statements.clone()).unwrap_or_default();
         for statement in &section.children {
             if statement.is("no option") {
-                statements.retain(|it| !it.is("option") || it.peek(1) != statement.peek(2));
+                statements.retain(|earlier| {
+                    !earlier.is("option") || earlier.peek(1) != statement.peek(2)
+                });
             }
             statements.push(statement);
         }
@@ -75,18 +78,17 @@ impl<'a> Proxy<'a> {
     }
 
     fn matching(&self, keywords: &'a str) -> impl DoubleEndedIterator<Item = &'a Statement> {
-        self.statements.iter().copied().filter(|it| it.is(keywords))
+        self.statements.iter().copied().filter(|line| line.is(keywords))
     }
 
     /// Imports the last directive with one of the keywords.
     fn get(&self, keywords: &'a str) -> Option<&'a Statement> {
-        self.matching(keywords)
-            .next_back()
-            .filter(|it| keywords.split('|').any(|word| it.take(word)))
+        let line = self.matching(keywords).next_back()?;
+        keywords.split('|').any(|keyword| line.take(keyword)).then_some(line)
     }
 
     fn is_http(&self) -> bool {
-        self.get("mode").is_some_and(|it| it.word(1).is_ok_and(|it| it == "http"))
+        self.get("mode").is_some_and(|line| matches!(line.word(1), Ok("http")))
     }
 }
 
@@ -94,31 +96,35 @@ pub(super) fn convert<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Resul
     if file.is_empty() {
         return Ok(Fate::Unknown);
     }
+
     let before = draft.clone();
     replace(file, draft).or_else(|error| {
         *draft = before;
-        Ok(Fate::Kept(error.downcast::<OutOfScope>()?.0))
+        let OutOfScope(reason) = error.downcast::<OutOfScope>()?;
+        Ok(Fate::Kept(reason))
     })
 }
 
 fn replace<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
-    let (mut defaults, mut frontends, mut backends) =
-        (Vec::<Proxy<'a>>::new(), Vec::new(), BTreeMap::new());
-    for section in file.iter().filter(|it| it.is("defaults|frontend|backend|listen")) {
-        let parent = match section.words.iter().skip(1).skip_while(|it| *it != "from").nth(1) {
-            Some(name) => defaults.iter().rfind(|it| it.section.peek(1) == name),
-            None => defaults.last().filter(|_| !section.is("defaults")),
-        };
-        let proxy = Proxy::new(section, parent);
+    let mut defaults = Vec::new();
+    let mut frontends = Vec::new();
+    let mut backends = BTreeMap::new();
+    for section in file.iter().filter(|section| section.is("defaults|frontend|backend|listen")) {
+        let proxy = Proxy::new(section, defaults_of(section, &defaults));
         draft.reserve(section, proxy.statements.len())?;
+
         if section.is("defaults") {
             section.take_all();
             defaults.push(proxy);
-        } else if proxy.get("disabled|enabled").is_some_and(|it| it.is("disabled")) {
+        } else if proxy.get("disabled|enabled").is_some_and(|line| line.is("disabled")) {
             section.ignore();
         } else {
-            backends.extend(section.is("backend|listen").then(|| (section.peek(1), proxy.clone())));
-            frontends.extend(section.is("frontend|listen").then_some(proxy));
+            if section.is("backend|listen") {
+                backends.insert(section.peek(1), proxy.clone());
+            }
+            if section.is("frontend|listen") {
+                frontends.push(proxy);
+            }
         }
     }
 
@@ -133,10 +139,23 @@ fn replace<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
     Ok(Fate::Replaced(ports))
 }
 
+/// Which of the earlier `defaults` sections a section inherits from.
+fn defaults_of<'a, 'p>(section: &Statement, defaults: &'p [Proxy<'a>]) -> Option<&'p Proxy<'a>> {
+    let name_after_from = section.words.iter().skip(1).skip_while(|word| *word != "from").nth(1);
+    match name_after_from {
+        Some(name) => defaults.iter().rfind(|proxy| proxy.section.peek(1) == name),
+        None if section.is("defaults") => None,
+        None => defaults.last(),
+    }
+}
+
 /// HAProxy splits at the last colon, even without brackets.
 fn split_address(text: &str) -> (&str, &str) {
     let text = text.trim_start_matches("ipv4@").trim_start_matches("ipv6@");
-    let (host, port) = text.rsplit_once(':').filter(|_| !text.ends_with(']')).unwrap_or((text, ""));
+    let (host, port) = match text.rsplit_once(':') {
+        Some(parts) if !text.ends_with(']') => parts,
+        _ => (text, ""),
+    };
     (host.trim_matches(['[', ']']), port)
 }
 
@@ -147,8 +166,16 @@ impl FromStr for Time {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let days = || text.strip_suffix('d')?.parse::<u64>().ok()?.checked_mul(86_400_000);
-        let milliseconds = text.parse().ok().or_else(|| words::milliseconds(text)).or_else(days);
-        milliseconds.map(|it| Self(Duration::from_millis(it))).ok_or(())
+        let milliseconds = text
+            .parse()
+            .ok()
+            .or_else(|| words::milliseconds(text))
+            .or_else(|| days_in_milliseconds(text));
+        milliseconds.map(Duration::from_millis).map(Self).ok_or(())
     }
+}
+
+fn days_in_milliseconds(text: &str) -> Option<u64> {
+    let days: u64 = text.strip_suffix('d')?.parse().ok()?;
+    days.checked_mul(86_400_000)
 }

@@ -40,7 +40,8 @@ pub(super) struct Options<'a> {
 
 impl<'a> Options<'a> {
     pub(super) fn of_servers(backend: &Proxy<'a>) -> Result<Vec<Self>> {
-        let (mut all, mut defaults) = (Vec::new(), BTreeMap::new());
+        let mut all = Vec::new();
+        let mut defaults = BTreeMap::new();
         for line in backend.matching("server|server-template|default-server") {
             let mut options = Self { line, values: defaults.clone() };
             options.read()?;
@@ -64,20 +65,22 @@ impl<'a> Options<'a> {
 
     /// Unknown words stay unmarked, and so are reported.
     fn read(&mut self) -> Result<()> {
-        let (line, is_in) =
-            (self.line, |list: &str, word: &str| list.split(' ').any(|it| it == word));
-        (0..=self.address_index()).try_for_each(|index| line.word(index).map(drop))?;
+        let line = self.line;
+        for index in 0..=self.address_index() {
+            line.word(index)?;
+        }
+
         let mut indices = self.address_index() + 1..line.words.len();
         while let Some(index) = indices.next() {
             let name = line.peek(index);
             let negated =
                 if name == "enabled" { Some("disabled") } else { name.strip_prefix("no-") };
-            if let Some(flag) = negated.filter(|it| is_in(FLAGS, it)) {
+            if let Some(flag) = negated.filter(|flag| is_listed(FLAGS, flag)) {
                 line.word(index)?;
                 self.values.remove(flag);
-            } else if is_in(FLAGS, name) {
+            } else if is_listed(FLAGS, name) {
                 self.values.insert(line.word(index)?, (line, index));
-            } else if is_in(WITH_VALUE, name) {
+            } else if is_listed(WITH_VALUE, name) {
                 line.word(indices.next().unwrap_or(index + 1))?;
                 self.values.insert(line.word(index)?, (line, index + 1));
             }
@@ -94,14 +97,24 @@ impl<'a> Options<'a> {
     }
 
     pub(super) fn time(&self, name: &str) -> Result<Option<Duration>> {
-        Ok(self
-            .value::<Time>(name)?
-            .map(|it| it.0.clamp(Duration::from_millis(100), Duration::from_hours(1))))
+        let time = self.value::<Time>(name)?;
+        Ok(time.map(|Time(time)| time.clamp(Duration::from_millis(100), Duration::from_hours(1))))
     }
 
     pub(super) fn proxy_protocol(&self) -> Option<&'static str> {
-        self.has("send-proxy-v2").then_some("v2").or(self.has("send-proxy").then_some("v1"))
+        if self.has("send-proxy-v2") {
+            Some("v2")
+        } else if self.has("send-proxy") {
+            Some("v1")
+        } else {
+            None
+        }
     }
+}
+
+/// Whether a space-separated list has the word.
+fn is_listed(list: &str, word: &str) -> bool {
+    list.split(' ').any(|listed| listed == word)
 }
 
 pub(super) fn convert<'a>(
@@ -111,9 +124,41 @@ pub(super) fn convert<'a>(
     draft: &Draft<'_>,
 ) -> Result<Server<'a>> {
     let statement = options.line;
-    if let Some(name) = OUT_OF_SCOPE.split(' ').find(|it| options.has(it)) {
+    if let Some(name) = OUT_OF_SCOPE.split(' ').find(|name| options.has(name)) {
         return Err(out_of_scope(statement, format!("`{name}`")));
     }
+    report_differences(options);
+
+    let address = statement.peek(options.address_index());
+    let (host, port) = split_address(address);
+    let follows_port = port.is_empty() && !ports.is_single();
+    let port = match server_port(port, ports) {
+        Some(port) if is_usable_host(host, draft) => port,
+        _ => return Err(out_of_scope(statement, format!("the address {}", quote(address)))),
+    };
+    if options.value::<String>("addr")?.is_some_and(|checked| checked != host) {
+        return Err(out_of_scope(statement, "checking another address"));
+    }
+
+    // Zero means no limit.
+    let max_connections = options.value::<u32>("maxconn")?.filter(|limit| *limit > 0);
+    let weight = if options.has("disabled") { 0 } else { options.value("weight")?.unwrap_or(1) };
+    let check =
+        if options.has("check") { Some(check::convert(options, backend, port)?) } else { None };
+
+    Ok(Server {
+        statement,
+        host: host.to_owned(),
+        port: (!follows_port).then_some(port),
+        max_connections: max_connections.map(|limit| limit.min(MAX_CONNECTION_LIMIT)),
+        weight,
+        is_backup: options.has("backup"),
+        keeps_clients: !options.has("non-stick") && !options.has("disabled"),
+        check,
+    })
+}
+
+fn report_differences(options: &Options<'_>) {
     for (name, difference) in [
         ("minconn", "the limit is always `maxconn`"),
         ("maxqueue", "only `timeout queue` limits the queue"),
@@ -121,43 +166,32 @@ pub(super) fn convert<'a>(
         ("resolvers", "names are looked up with the host's resolver"),
         ("observe", "failing connections count only by `outlierDetection`"),
     ] {
-        options.values.get(name).inspect(|(line, _)| line.differs(difference));
+        if let Some((line, _)) = options.values.get(name) {
+            line.differs(difference);
+        }
     }
-    let text = statement.peek(options.address_index());
-    let (host, port) = split_address(text);
-    let front_port = ports.first;
-    let follows_port = port.is_empty() && !ports.is_single();
-    let port = match port.chars().next() {
-        None => Some(front_port),
-        Some('+' | '-') if !ports.is_single() => None,
-        Some('+' | '-') => port
-            .parse()
-            .ok()
-            .and_then(|it: i32| u16::try_from(it.checked_add(front_port.into())?).ok()),
-        _ => port.parse().ok(),
-    };
-    // An underscore starts the name of an SRV record.
-    let is_usable =
-        host.parse().map_or(is_dns_name(host) && !host.starts_with('_'), |it: IpAddr| {
-            !it.is_unspecified() && !draft.vips.contains(&it)
-        });
-    let port = port
-        .filter(|_| is_usable)
-        .ok_or_else(|| out_of_scope(statement, format!("the address {}", quote(text))))?;
-    if options.value::<String>("addr")?.is_some_and(|it| it != host) {
-        return Err(out_of_scope(statement, "checking another address"));
+}
+
+/// Reads a server's port. An empty one is the frontend's, and one with a sign is an offset from that.
+fn server_port(text: &str, front_ports: PortRange) -> Option<u16> {
+    if text.is_empty() {
+        return Some(front_ports.first);
+    }
+    if !text.starts_with(['+', '-']) {
+        return text.parse().ok();
+    }
+    if !front_ports.is_single() {
+        return None;
     }
 
-    // Zero means no limit.
-    let max_connections = options.value::<u32>("maxconn")?.filter(|limit| *limit > 0);
-    Ok(Server {
-        statement,
-        host: host.to_owned(),
-        port: (!follows_port).then_some(port),
-        max_connections: max_connections.map(|limit| limit.min(MAX_CONNECTION_LIMIT)),
-        weight: if options.has("disabled") { 0 } else { options.value("weight")?.unwrap_or(1) },
-        is_backup: options.has("backup"),
-        keeps_clients: !options.has("non-stick") && !options.has("disabled"),
-        check: options.has("check").then(|| check::convert(options, backend, port)).transpose()?,
-    })
+    let offset: i32 = text.parse().ok()?;
+    u16::try_from(offset.checked_add(front_ports.first.into())?).ok()
+}
+
+fn is_usable_host(host: &str, draft: &Draft<'_>) -> bool {
+    match host.parse::<IpAddr>() {
+        Ok(address) => !address.is_unspecified() && !draft.vips.contains(&address),
+        // An underscore starts the name of an SRV record.
+        Err(_) => is_dns_name(host) && !host.starts_with('_'),
+    }
 }

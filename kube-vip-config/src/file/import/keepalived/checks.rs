@@ -17,68 +17,77 @@ use crate::file::import::statement::Statement;
 const KINDS: [&str; 6] =
     ["MISC_CHECK", "SSL_GET", "HTTP_GET", "SMTP_CHECK", "TCP_CHECK", "PING_CHECK"];
 
+/// A checker and the blocks around it, from which it inherits.
+#[derive(Clone, Copy)]
+struct Scopes<'a> {
+    checker: &'a Statement,
+    server: &'a Statement,
+    service: &'a Statement,
+}
+
+impl<'a> Scopes<'a> {
+    /// The innermost block that has one of the keywords.
+    fn setting(self, keywords: &str) -> &'a Statement {
+        [self.checker, self.server]
+            .into_iter()
+            .find(|block| block.children.iter().any(|child| child.is(keywords)))
+            .unwrap_or(self.service)
+    }
+
+    /// Zero counts as not set.
+    fn time(self, keywords: &str) -> Result<Option<Duration>> {
+        let time = seconds(self.setting(keywords), keywords)?;
+        Ok(time.filter(|time| !time.is_zero()))
+    }
+}
+
 pub(super) fn convert(
-    [server, service]: [&Statement; 2],
+    server: &Statement,
+    service: &Statement,
     address: SocketAddr,
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Option<Map>> {
     let mut blocks = KINDS.iter().flat_map(|kind| server.all(kind));
     let Some(block) = blocks.next() else { return Ok(None) };
-    blocks.for_each(|it| {
-        it.skip(
+    for other in blocks {
+        other.skip(
             Level::Different,
             format!("a backend has one check, so only its {} runs", block.peek(0)),
         );
-    });
-    // Each block inherits from those around it.
-    let scope = |keys| {
-        [block, server]
-            .into_iter()
-            .find(|it| it.children.iter().any(|it| it.is(keys)))
-            .unwrap_or(service)
-    };
-    let time = |keys| anyhow::Ok(seconds(scope(keys), keys)?.filter(|it| !it.is_zero()));
-    let period = time("delay_loop")?.unwrap_or(Duration::from_secs(60));
-    let (mut timeout, mut retries) =
-        (time("connect_timeout")?.unwrap_or(Duration::from_secs(5)), 1);
-    let of_type = |kind| Map::of(block).text("type", Some(kind));
+    }
+
+    let scopes = Scopes { checker: block, server, service };
+    let period = scopes.time("delay_loop")?.unwrap_or(Duration::from_secs(60));
+    let mut timeout = scopes.time("connect_timeout")?.unwrap_or(Duration::from_secs(5));
+    let mut default_retries = 1;
     let target = block.child("host").unwrap_or(block);
-    let check = match block.peek(0) {
-        "MISC_CHECK" => {
-            let path =
-                block.child("misc_path").ok_or_else(|| block.error("missing `misc_path`"))?;
-            (timeout, retries) = (time("misc_timeout")?.unwrap_or(period), 0);
-            of_type("command").text(
-                "command",
-                Some(Script::read(path, draft)?.command(account(block), context, draft)),
-            )
-        }
-        "PING_CHECK" => {
-            of_type("command").text("command", Some(format!("ping -c 1 {}", address.ip())))
-        }
-        "SMTP_CHECK" => {
-            let name = block.value("helo_name")?.unwrap_or("localhost".to_owned());
-            smtp(of_type("tcp"), &format!("HELO {name}"))
-        }
-        "SSL_GET" => {
-            http(of_type("https").switch("insecureSkipVerify", true), block, scope("virtualhost"))?
-        }
-        "HTTP_GET" => http(of_type("http"), block, scope("virtualhost"))?,
-        _ => of_type("tcp"),
+
+    let check = if block.peek(0) == "MISC_CHECK" {
+        let path = block.child("misc_path").ok_or_else(|| block.error("missing `misc_path`"))?;
+        timeout = scopes.time("misc_timeout")?.unwrap_or(period);
+        default_retries = 0;
+        let command = Script::read(path, draft)?.command(account(block), context, draft);
+        Map::check(block, "command").text("command", Some(command))
+    } else {
+        network_check(scopes, address)?
     };
-    if target.value::<IpAddr>("connect_ip")?.is_some_and(|it| it != address.ip()) {
+    if target.value::<IpAddr>("connect_ip")?.is_some_and(|checked| checked != address.ip()) {
         block.report_breaking(
             "`connect_ip` is not supported, so the backend's own address is checked",
         );
     }
-    let retries =
-        scope("retry|nb_get_retry").value::<u16>("retry|nb_get_retry")?.unwrap_or(retries);
-    let retry_delay = time("delay_before_retry")?
-        .unwrap_or(Duration::from_secs(if block.is("SSL_GET|HTTP_GET") { 3 } else { 1 }));
+
+    let retries = scopes
+        .setting("retry|nb_get_retry")
+        .value::<u16>("retry|nb_get_retry")?
+        .unwrap_or(default_retries);
+    let default_delay = Duration::from_secs(if block.is("SSL_GET|HTTP_GET") { 3 } else { 1 });
+    let retry_delay = scopes.time("delay_before_retry")?.unwrap_or(default_delay);
     let port = target.value("connect_port")?.or(server.peek(2).parse().ok());
+
     let check = check
-        .number("port", port.filter(|it: &u16| ![0, address.port()].contains(it)))
+        .number("port", port.filter(|port: &u16| ![0, address.port()].contains(port)))
         .duration("period", Some(period))
         .text("periodFrom", Some("end"))
         .duration("fastPeriod", (retries > 0).then_some(retry_delay))
@@ -88,21 +97,46 @@ pub(super) fn convert(
     Ok(Some(check))
 }
 
+/// The type of any check but `MISC_CHECK`, and what it sends and expects.
+fn network_check(scopes: Scopes<'_>, address: SocketAddr) -> Result<Map> {
+    let block = scopes.checker;
+    match block.peek(0) {
+        "PING_CHECK" => {
+            let command = format!("ping -c 1 {}", address.ip());
+            Ok(Map::check(block, "command").text("command", Some(command)))
+        }
+        "SMTP_CHECK" => {
+            let name = block.value("helo_name")?.unwrap_or("localhost".to_owned());
+            Ok(smtp(Map::check(block, "tcp"), &format!("HELO {name}")))
+        }
+        "SSL_GET" => {
+            let check = Map::check(block, "https").switch("insecureSkipVerify", true);
+            http(check, block, scopes.setting("virtualhost"))
+        }
+        "HTTP_GET" => http(Map::check(block, "http"), block, scopes.setting("virtualhost")),
+        _ => Ok(Map::check(block, "tcp")),
+    }
+}
+
 fn http(check: Map, block: &Statement, host_scope: &Statement) -> Result<Map> {
     let mut urls = block.all("url");
     let Some(url) = urls.next() else { return Ok(check) };
-    urls.for_each(|url| url.skip(Level::Different, "only the first URL is checked"));
-    let statuses = Vec::from_iter(
-        url.all("status_code").inspect(|it| it.take_all()).flat_map(|it| it.words[1..].to_vec()),
-    );
+    for other in urls {
+        other.skip(Level::Different, "only the first URL is checked");
+    }
+
+    let mut statuses = Vec::new();
+    for line in url.all("status_code") {
+        line.take_all();
+        statuses.extend_from_slice(&line.words[1..]);
+    }
+    let status = if statuses.is_empty() { "200-299".to_owned() } else { statuses.join(",") };
+
     let regex_key =
         if url.child("regex_no_match").is_some() { "rejectRegex" } else { "expectRegex" };
     Ok(check
         .text("path", url.value::<String>("path")?)
         .text("host", url.value::<String>("virtualhost")?.or(host_scope.value("virtualhost")?))
-        .text(
-            "status",
-            Some(if statuses.is_empty() { "200-299".to_owned() } else { statuses.join(",") }),
-        )
+        .text("status", Some(status))
         .text(regex_key, url.value::<String>("regex")?))
 }

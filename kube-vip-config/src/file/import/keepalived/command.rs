@@ -29,27 +29,37 @@ impl<'a> Script<'a> {
             line.len() <= MAX_COMMAND_BYTES,
             statement.error(format!("longer than {MAX_COMMAND_BYTES} bytes"))
         );
+
         let mut script = Self { statement, code: line.to_lowercase(), is_unreadable: false };
         // The second word may follow an interpreter.
-        let is_program = |(index, word): &(usize, &str)| {
-            word.starts_with('/') && (*index == 0 || word.contains('.'))
-        };
-        for (_, path) in line.split_whitespace().take(2).enumerate().filter(is_program) {
-            let files = draft.environment.glob(Path::new(path));
-            let bytes = files.first().and_then(|it| draft.environment.read(it).ok());
-            script.is_unreadable |=
-                bytes.is_none() && !path.starts_with("/bin/") && !path.starts_with("/usr/bin/");
-            draft.reserve(statement, bytes.as_ref().map_or(0, Vec::len) >> 12)?;
-            let text =
-                String::from_utf8_lossy(&bytes.filter(|it| !it.contains(&0)).unwrap_or_default())
-                    .to_lowercase();
-            script.code.extend(
-                text.lines()
-                    .filter(|it| !it.trim_start().starts_with('#'))
-                    .flat_map(|it| ["\n", it]),
-            );
+        for (index, word) in line.split_whitespace().take(2).enumerate() {
+            let is_program = word.starts_with('/') && (index == 0 || word.contains('.'));
+            if is_program {
+                script.append_file(word, draft)?;
+            }
         }
         Ok(script)
+    }
+
+    fn append_file(&mut self, path: &str, draft: &mut Draft<'_>) -> Result<()> {
+        let files = draft.environment.glob(Path::new(path));
+        let bytes = files.first().and_then(|file| draft.environment.read(file).ok());
+        let is_system_program = path.starts_with("/bin/") || path.starts_with("/usr/bin/");
+        self.is_unreadable |= bytes.is_none() && !is_system_program;
+
+        let bytes = bytes.unwrap_or_default();
+        draft.reserve(self.statement, bytes.len() >> 12)?;
+        let is_binary = bytes.contains(&0);
+        if is_binary {
+            return Ok(());
+        }
+
+        let text = String::from_utf8_lossy(&bytes).to_lowercase();
+        for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
+            self.code.push('\n');
+            self.code.push_str(line);
+        }
+        Ok(())
     }
 
     pub(super) fn names_haproxy(&self) -> bool {
@@ -94,15 +104,18 @@ impl<'a> Script<'a> {
     /// Whether some command applies one of the verbs to a daemon.
     pub(super) fn acts_on(&self, daemon: &str, verbs: &[&str]) -> bool {
         self.code.split(['\n', ';']).any(|line| {
-            let words = line.split(|c: char| c.is_whitespace() || "`'\"()".contains(c));
-            let words = Vec::from_iter(
-                words.filter_map(|it| it.rsplit('/').next()).filter(|it| !it.is_empty()),
-            );
-            !matches!(words[..], ["echo" | "logger", ..])
-                && words
-                    .iter()
-                    .any(|it| matches!(it.strip_prefix(daemon), Some("" | ".service" | ".pid")))
-                && words.iter().any(|it| verbs.contains(it))
+            let words: Vec<_> = line
+                .split(|c: char| c.is_whitespace() || "`'\"()".contains(c))
+                .filter_map(|word| word.rsplit('/').next())
+                .filter(|word| !word.is_empty())
+                .collect();
+
+            let only_prints = matches!(words[..], ["echo" | "logger", ..]);
+            let names_daemon = words
+                .iter()
+                .any(|word| matches!(word.strip_prefix(daemon), Some("" | ".service" | ".pid")));
+            let has_verb = words.iter().any(|word| verbs.contains(word));
+            !only_prints && names_daemon && has_verb
         })
     }
 
@@ -113,45 +126,60 @@ impl<'a> Script<'a> {
         context: Context<'_>,
         draft: &mut Draft<'_>,
     ) -> String {
-        let (statement, text) = (self.statement, self.statement.peek(1));
+        let statement = self.statement;
         draft.has_commands = true;
         if self.acts_on("keepalived", &["stop", "restart", "kill", "killall", "pkill"]) {
             statement.report_breaking("it stops keepalived to move the VIP; let a tracked command without a weight fail instead");
         } else if self.is_unreadable {
             statement.differs("the script could not be read; it must not depend on the programs that kube-vip replaces");
         }
-        // keepalived 1 ran scripts in a shell.
-        let has_shell = text.split_whitespace().nth(1) == Some("-c") && text.contains("sh -c");
-        let is_bash = text.contains("[[") || text.contains("/dev/tcp") || text.contains("&>");
-        let needs_shell = is_bash
-            || text.contains(['|', ';', '<', '>', '`', '$'])
-            || text.contains("&&")
-            || text.starts_with("exit ");
-        let line = match needs_shell && !has_shell {
-            true => shell_words::join([if is_bash { "bash" } else { "sh" }, "-c", text]),
-            false => text.to_owned(),
+
+        let line = wrap_in_shell(statement.peek(1));
+        let default_account = match draft.environment.group_of(DEFAULT_USER) {
+            Some(_) => vec![DEFAULT_USER.to_owned()],
+            None => Vec::new(),
         };
-        let default = Vec::from_iter(
-            draft.environment.group_of(DEFAULT_USER).map(|_| DEFAULT_USER.to_owned()),
-        );
-        let global = context.globals.script_user.map_or(&default[..], |it| &it.words[1..]);
-        let account = if account.is_empty() { global } else { account };
-        let Some(user) = account.first().filter(|it| *it != "root") else { return line };
-        let primary = draft.environment.group_of(user).map(|it| it.to_string());
-        if primary.is_none() {
+        let global_account = match context.globals.script_user {
+            Some(directive) => &directive.words[1..],
+            None => &default_account[..],
+        };
+        let account = if account.is_empty() { global_account } else { account };
+        let Some(user) = account.first().filter(|user| *user != "root") else { return line };
+
+        let primary_group = draft.environment.group_of(user).map(|id| id.to_string());
+        if primary_group.is_none() {
             statement.differs(format!(
                 "it runs as the user {}, which must exist first",
                 crate::text::quote(user)
             ));
         }
-        let group = account.get(1).or(primary.as_ref()).unwrap_or(user);
-        shell_words::join(["setpriv", "--reuid", user, "--regid", group, "--init-groups"])
-            + " "
-            + &line
+
+        let group = account.get(1).or(primary_group.as_ref()).unwrap_or(user);
+        let setpriv =
+            shell_words::join(["setpriv", "--reuid", user, "--regid", group, "--init-groups"]);
+        format!("{setpriv} {line}")
     }
+}
+
+/// Adds a shell to a command line that needs one, because keepalived 1 ran scripts in a shell.
+fn wrap_in_shell(text: &str) -> String {
+    let has_shell = text.split_whitespace().nth(1) == Some("-c") && text.contains("sh -c");
+    let is_bash = text.contains("[[") || text.contains("/dev/tcp") || text.contains("&>");
+    let needs_shell = is_bash
+        || text.contains(['|', ';', '<', '>', '`', '$'])
+        || text.contains("&&")
+        || text.starts_with("exit ");
+    if has_shell || !needs_shell {
+        return text.to_owned();
+    }
+
+    let shell = if is_bash { "bash" } else { "sh" };
+    shell_words::join([shell, "-c", text])
 }
 
 /// The user and group of a block's `user` directive.
 pub(super) fn account(block: &Statement) -> &[String] {
-    block.child("user").inspect(|it| it.take_all()).map_or(&[], |it| &it.words[1..])
+    let Some(directive) = block.child("user") else { return &[] };
+    directive.take_all();
+    &directive.words[1..]
 }

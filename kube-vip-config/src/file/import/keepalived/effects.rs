@@ -1,5 +1,6 @@
 //! The effect of omitting one of keepalived's directives.
 
+use crate::file::import::messages::Level;
 use crate::file::import::messages::Level::{Breaking, Different, NoEffect};
 use crate::file::import::statement::{Effect, Statement};
 
@@ -19,64 +20,60 @@ const HARMLESS: &str = "\
     delay_loop|delay_before_retry|retry|nb_get_retry|connect_timeout|virtualhost|lvs_method|smtp_alert off|\
     smtp_alert false|vrrp_script|vrrp_track_process|vrrp_track_file|virtual_server_group";
 
+/// What a client or an operator could notice, with the difference or the remedy.
+const NOTICEABLE: &[(&str, Level, &str)] = &[
+    (
+        "use_vmac|use_ipvlan",
+        Breaking,
+        "VIPs use the interface's own MAC address; remove this on all hosts first",
+    ),
+    (
+        "static_ipaddress|static_routes|static_rules",
+        Breaking,
+        "move these to the host's network configuration",
+    ),
+    (
+        "virtual_rules",
+        Breaking,
+        "add them in `notifyMaster`, or to the host's network configuration",
+    ),
+    ("track_file|track_bfd", Breaking, "track a `command` instead"),
+    ("DNS_CHECK|UDP_CHECK|FILE_CHECK|BFD_CHECK", Breaking, "use a `healthCheck` of type command"),
+    (
+        "notify_up|notify_down|quorum_up|quorum_down",
+        Breaking,
+        "no command runs when a backend changes; to move the VIP, use `track`",
+    ),
+    (
+        "lvs_sync_daemon*",
+        Different,
+        "a failover ends open connections; to keep them, set `secretFile`, the peers and `natSource: vip`",
+    ),
+    ("smtp_alert*", Different, "no mail is sent; use `notify`"),
+    (
+        "enable_snmp*|enable_traps|snmp_socket|enable_dbus",
+        Different,
+        "monitor with `prometheusServer` instead",
+    ),
+    ("vrrp_startup_delay", Different, "the election starts as soon as the interface is up"),
+    ("dynamic_interfaces", Different, "the agent starts only once its interfaces exist"),
+    ("digest", Different, "only the status is checked; set `expect` to a part of the body"),
+    ("persistence_granularity", Different, "each client address has its own affinity"),
+    ("uthreshold|lthreshold", Different, "connections are not limited"),
+    ("lvs_timeouts", Different, "TCP connections have no idle timeout; for UDP, set `udpIdle`"),
+    ("quorum|hysteresis", Breaking, "the port is served as long as any backend is up"),
+    ("misc_dynamic", Breaking, "an exit status cannot set a weight; let the command exit with 0"),
+    ("no_accept", Breaking, "the host accepts packets for its VIPs; drop them in the firewall"),
+    ("ops", Different, "datagrams from one port keep their backend"),
+    ("bindto|bind_port|bind_if", Different, "checks come from the host's usual address"),
+];
+
 pub(in crate::file::import) fn effect(statement: &Statement) -> Effect {
     let is_empty_block = statement.children.is_empty() && statement.is("static_*|virtual_rules");
     if statement.is(HARMLESS) || is_empty_block {
         return Some((NoEffect, ""));
     }
-    let known = [
-        (
-            "use_vmac|use_ipvlan",
-            Breaking,
-            "VIPs use the interface's own MAC address; remove this on all hosts first",
-        ),
-        (
-            "static_ipaddress|static_routes|static_rules",
-            Breaking,
-            "move these to the host's network configuration",
-        ),
-        (
-            "virtual_rules",
-            Breaking,
-            "add them in `notifyMaster`, or to the host's network configuration",
-        ),
-        ("track_file|track_bfd", Breaking, "track a `command` instead"),
-        (
-            "DNS_CHECK|UDP_CHECK|FILE_CHECK|BFD_CHECK",
-            Breaking,
-            "use a `healthCheck` of type command",
-        ),
-        (
-            "notify_up|notify_down|quorum_up|quorum_down",
-            Breaking,
-            "no command runs when a backend changes; to move the VIP, use `track`",
-        ),
-        (
-            "lvs_sync_daemon*",
-            Different,
-            "a failover ends open connections; to keep them, set `secretFile`, the peers and `natSource: vip`",
-        ),
-        ("smtp_alert*", Different, "no mail is sent; use `notify`"),
-        (
-            "enable_snmp*|enable_traps|snmp_socket|enable_dbus",
-            Different,
-            "monitor with `prometheusServer` instead",
-        ),
-        ("vrrp_startup_delay", Different, "the election starts as soon as the interface is up"),
-        ("dynamic_interfaces", Different, "the agent starts only once its interfaces exist"),
-        ("digest", Different, "only the status is checked; set `expect` to a part of the body"),
-        ("persistence_granularity", Different, "each client address has its own affinity"),
-        ("uthreshold|lthreshold", Different, "connections are not limited"),
-        ("lvs_timeouts", Different, "TCP connections have no idle timeout; for UDP, set `udpIdle`"),
-        ("quorum|hysteresis", Breaking, "the port is served as long as any backend is up"),
-        (
-            "misc_dynamic",
-            Breaking,
-            "an exit status cannot set a weight; let the command exit with 0",
-        ),
-        ("no_accept", Breaking, "the host accepts packets for its VIPs; drop them in the firewall"),
-        ("ops", Different, "datagrams from one port keep their backend"),
-        ("bindto|bind_port|bind_if", Different, "checks come from the host's usual address"),
-    ];
-    known.into_iter().find(|it| statement.is(it.0)).map(|(_, level, text)| (level, text))
+
+    let (_, level, text) = NOTICEABLE.iter().find(|(keywords, ..)| statement.is(keywords))?;
+    Some((*level, *text))
 }

@@ -18,30 +18,40 @@ pub(super) struct Globals<'a> {
     version: Option<u8>,
     omits_pseudo_header: bool,
     is_strict: bool,
-    /// For IPv6 and IPv4.
-    multicast_groups: [Option<IpAddr>; 2],
+    multicast_group_v4: Option<IpAddr>,
+    multicast_group_v6: Option<IpAddr>,
     pub(super) script_user: Option<&'a Statement>,
 }
 
 impl<'a> Globals<'a> {
     pub(super) fn read(file: &'a [Statement]) -> Result<Self> {
-        file.iter().filter(|it| it.take("global_defs")).try_fold(Self::default(), |all, block| {
-            let [ipv6, ipv4] = all.multicast_groups;
-            Ok(Self {
-                version: block.value("vrrp_version")?.or(all.version),
-                omits_pseudo_header: switch(block, "v3_checksum_as_v2")
-                    .unwrap_or(all.omits_pseudo_header),
-                is_strict: block.child("vrrp_strict").is_some() || all.is_strict,
-                multicast_groups: [
-                    block.value("vrrp_mcast_group6")?.or(ipv6),
-                    block.value("vrrp_mcast_group4")?.or(ipv4),
-                ],
-                script_user: block
-                    .child("script_user")
-                    .inspect(|it| it.take_all())
-                    .or(all.script_user),
-            })
-        })
+        let mut globals = Self::default();
+        for block in file {
+            if block.take("global_defs") {
+                globals.apply(block)?;
+            }
+        }
+        Ok(globals)
+    }
+
+    /// Reads a `global_defs` block, which overrides the earlier ones.
+    fn apply(&mut self, block: &'a Statement) -> Result<()> {
+        self.version = block.value("vrrp_version")?.or(self.version);
+        self.omits_pseudo_header =
+            switch(block, "v3_checksum_as_v2").unwrap_or(self.omits_pseudo_header);
+        self.is_strict |= block.child("vrrp_strict").is_some();
+        self.multicast_group_v6 = block.value("vrrp_mcast_group6")?.or(self.multicast_group_v6);
+        self.multicast_group_v4 = block.value("vrrp_mcast_group4")?.or(self.multicast_group_v4);
+
+        if let Some(script_user) = block.child("script_user") {
+            script_user.take_all();
+            self.script_user = Some(script_user);
+        }
+        Ok(())
+    }
+
+    fn multicast_group(&self, is_ipv4: bool) -> Option<IpAddr> {
+        if is_ipv4 { self.multicast_group_v4 } else { self.multicast_group_v6 }
     }
 }
 
@@ -62,44 +72,36 @@ pub(super) fn convert(
     let unadvertised =
         addresses(instance.entries("virtual_ipaddress_excluded"), &interface, &mut devices, draft)?;
     vips.extend(&unadvertised);
-    let version = instance.value("version")?.or(globals.version).filter(|_| is_ipv4);
+
+    let version = instance.value("version")?.or(globals.version);
+    let version = if is_ipv4 { version } else { None };
     let is_version_2 = is_ipv4 && version != Some(3);
-    let source = instance
-        .child("unicast_src_ip|mcast_src_ip")
-        .map(|it| address(it, 1))
-        .transpose()?
-        .map(|it| it.addr());
-    let peers = instance.entries("unicast_peer").map(|it| Ok(address(it, 0)?.addr()));
-    let peers: Vec<IpAddr> = peers.collect::<Result<_>>()?;
+    let source = source(instance)?;
+    let peers = unicast_peers(instance)?;
+
     for entry in instance.entries("virtual_routes") {
         draft.routes.extend(routes::convert(entry, vips[0])?);
     }
+
     let is_strict = switch(instance, "strict_mode").unwrap_or(globals.is_strict);
-    let interval = seconds(instance, "advert_int")?.map(|it| {
-        if is_version_2 {
-            Duration::from_secs((it.as_secs_f64().round() as u64).max(1))
-        } else {
-            it
-        }
-    });
-    let multicast_group =
-        instance.value("mcast_dst_ip")?.or(globals.multicast_groups[usize::from(is_ipv4)]);
-    if let Some(source) = source.filter(|it| !peers.is_empty() && !is_link_local(*it)) {
+    let interval = interval(instance, is_version_2)?;
+    let multicast_group = instance.value("mcast_dst_ip")?.or(globals.multicast_group(is_ipv4));
+    if let Some(source) = source
+        && !peers.is_empty()
+        && !is_link_local(source)
+    {
         draft.hosts.get_or_insert((source, peers.clone()));
     }
-    // keepalived ignores both preemption settings with `state MASTER`.
-    let starts_as_master = instance.value::<String>("state")?.is_some_and(|it| it == "MASTER");
-    let preempt = instance
-        .child("nopreempt|preempt")
-        .map(|it| it.is("preempt"))
-        .filter(|_| !starts_as_master);
-    let delay = seconds(instance, "preempt_delay")?.filter(|_| !starts_as_master && !is_strict);
+
+    let (preempt, delay) = preemption(instance, is_strict)?;
     let is_primary = *draft.interface.get_or_insert_with(|| interface.clone()) == interface;
     let omits_pseudo_header =
         switch(instance, "v3_checksum_as_v2").unwrap_or(globals.omits_pseudo_header);
-    let by_vip = devices
-        .iter()
-        .fold(Map::of(instance), |map, (vip, name)| map.text(&vip.to_string(), Some(name)));
+    let mut vip_interfaces = Map::of(instance);
+    for (vip, name) in &devices {
+        vip_interfaces = vip_interfaces.text(&vip.to_string(), Some(name));
+    }
+
     let group = Map::of(instance)
         .text("name", Some(instance.word(1)?))
         .number("id", instance.value::<u8>("virtual_router_id")?)
@@ -111,13 +113,47 @@ pub(super) fn convert(
         .duration("preemptDelay", delay)
         .text("interface", (!is_primary).then_some(&interface))
         .flag("trackInterface", instance.child("dont_track_primary").map(|_| false))
-        .nested("vipInterfaces", (!devices.is_empty()).then_some(by_vip))
+        .nested("vipInterfaces", (!devices.is_empty()).then_some(vip_interfaces))
         .text("multicastGroup", multicast_group)
         .text("source", source)
         .texts("peers", &peers)
         .texts("vip", &vips)
         .texts("unadvertised", &unadvertised);
     Ok(Some(group))
+}
+
+fn source(instance: &Statement) -> Result<Option<IpAddr>> {
+    let Some(line) = instance.child("unicast_src_ip|mcast_src_ip") else { return Ok(None) };
+    Ok(Some(address(line, 1)?.addr()))
+}
+
+fn unicast_peers(instance: &Statement) -> Result<Vec<IpAddr>> {
+    instance.entries("unicast_peer").map(|entry| Ok(address(entry, 0)?.addr())).collect()
+}
+
+/// Version 2 advertises in whole seconds.
+fn interval(instance: &Statement, is_version_2: bool) -> Result<Option<Duration>> {
+    let Some(interval) = seconds(instance, "advert_int")? else { return Ok(None) };
+    if !is_version_2 {
+        return Ok(Some(interval));
+    }
+
+    let whole_seconds = interval.as_secs_f64().round() as u64;
+    Ok(Some(Duration::from_secs(whole_seconds.max(1))))
+}
+
+/// Whether the instance preempts, and after which delay.
+fn preemption(instance: &Statement, is_strict: bool) -> Result<(Option<bool>, Option<Duration>)> {
+    let starts_as_master =
+        instance.value::<String>("state")?.is_some_and(|state| state == "MASTER");
+    let preempt = instance.child("nopreempt|preempt").map(|line| line.is("preempt"));
+    let delay = seconds(instance, "preempt_delay")?;
+
+    // keepalived ignores both preemption settings with `state MASTER`.
+    if starts_as_master {
+        return Ok((None, None));
+    }
+    Ok((preempt, if is_strict { None } else { delay }))
 }
 
 /// Reads lines such as `10.0.0.1/24 dev eth0`. `devices` collects the addresses that are not on `interface`.
@@ -135,19 +171,25 @@ fn addresses<'a>(
             entry.skip(Level::Breaking, "VIPs cannot be link-local");
             continue;
         }
-        let own = entry.option(1, "dev").map_or(Ok(interface), |index| entry.word(index))?;
-        devices.extend((own != interface).then_some((vip, own)));
+
+        let device = match entry.option(1, "dev") {
+            Some(index) => entry.word(index)?,
+            None => interface,
+        };
+        if device != interface {
+            devices.push((vip, device));
+        }
+
         for cosmetic in ["label", "brd", "broadcast", "scope", "preferred_lft"] {
             entry.argument::<String>(1, cosmetic)?;
         }
         entry.option(1, "nodad");
-        if entry.option(1, "no_track").is_some() && own != interface {
-            entry.differs(format!("a failure of {own} moves the group's VIPs"));
+        if entry.option(1, "no_track").is_some() && device != interface {
+            entry.differs(format!("a failure of {device} moves the group's VIPs"));
         }
-        draft.add_vip(
-            entry,
-            if entry.option(1, "noprefixroute").is_some() { vip.into() } else { subnet },
-        );
+
+        let has_prefix_route = entry.option(1, "noprefixroute").is_none();
+        draft.add_vip(entry, if has_prefix_route { subnet } else { vip.into() });
         vips.push(vip);
     }
     Ok(vips)
@@ -161,9 +203,9 @@ fn address(statement: &Statement, index: usize) -> Result<IpNet> {
 /// keepalived sends none with version 3, in strict mode, or without a valid `auth_type`.
 fn password(instance: &Statement, is_sent: bool) -> Result<Option<String>> {
     let Some(block) = instance.child("authentication") else { return Ok(None) };
-    match block.value::<String>("auth_type")?.as_deref().filter(|_| is_sent) {
-        Some("PASS") => return block.value("auth_pass"),
-        Some("AH") => {
+    match block.value::<String>("auth_type")?.as_deref() {
+        Some("PASS") if is_sent => return block.value("auth_pass"),
+        Some("AH") if is_sent => {
             block
                 .skip(Level::Breaking, "AH is not supported; change it to PASS on all hosts first");
         }

@@ -36,16 +36,23 @@ struct Context<'a> {
 
 impl<'a> Instances<'a> {
     pub(super) fn read(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Self> {
-        let (globals, mut groups) = (Globals::read(file)?, Vec::new());
-        for instance in file.iter().filter(|it| it.take("vrrp_instance")) {
-            groups.extend(
-                instance::convert(instance, &globals, draft)?.map(|group| (instance, group)),
-            );
+        let globals = Globals::read(file)?;
+
+        let mut groups = Vec::new();
+        for statement in file {
+            if statement.take("vrrp_instance")
+                && let Some(group) = instance::convert(statement, &globals, draft)?
+            {
+                groups.push((statement, group));
+            }
         }
+
         // Outside a block, a single word configures nothing.
-        file.iter()
-            .filter(|it| it.words.len() == 1 && it.children.is_empty())
-            .for_each(Statement::ignore);
+        for statement in file {
+            if statement.words.len() == 1 && statement.children.is_empty() {
+                statement.ignore();
+            }
+        }
         Ok(Self { file, globals, groups })
     }
 
@@ -56,24 +63,33 @@ impl<'a> Instances<'a> {
             let group = scripts::add_to(group, instance, context, draft)?;
             draft.groups.push(group.node());
         }
-        let mut servers = self.file.iter().filter(|it| it.take("virtual_server"));
-        servers.try_for_each(|it| virtual_server::convert(it, context, draft))
+
+        for statement in self.file {
+            if statement.take("virtual_server") {
+                virtual_server::convert(statement, context, draft)?;
+            }
+        }
+        Ok(())
     }
 }
 
 /// Imports the block of this kind and name.
 fn definition<'a>(file: &'a [Statement], keyword: &str, name: &str) -> Option<&'a Statement> {
-    file.iter().find(|it| it.peek(1) == name && it.take(keyword)).inspect(|it| it.take_all())
+    let block = file.iter().find(|block| block.peek(1) == name && block.take(keyword))?;
+    block.take_all();
+    Some(block)
 }
 
 /// A directive that is on unless its value says otherwise.
 fn switch(block: &Statement, keywords: &str) -> Option<bool> {
-    block.child(keywords).map(|it| !matches!(it.word(1), Ok("false" | "off" | "no")))
+    block.child(keywords).map(|line| !matches!(line.word(1), Ok("false" | "off" | "no")))
 }
 
 fn seconds(block: &Statement, keyword: &str) -> Result<Option<Duration>> {
-    let read = |it: &Statement| {
-        Duration::try_from_secs_f64(it.parse(1)?).map_err(|_| it.error("invalid duration"))
-    };
-    block.child(keyword).inspect(|it| it.take_all()).map(read).transpose()
+    let Some(line) = block.child(keyword) else { return Ok(None) };
+    line.take_all();
+
+    let duration =
+        Duration::try_from_secs_f64(line.parse(1)?).map_err(|_| line.error("invalid duration"))?;
+    Ok(Some(duration))
 }

@@ -21,48 +21,87 @@ const NOTIFY_KEYS: [(&str, &str); 5] = [
     ("notify", "notify"),
 ];
 
+/// A `vrrp_sync_group`.
+struct SyncGroup<'a> {
+    block: &'a Statement,
+    members: Vec<String>,
+}
+
+impl<'a> SyncGroup<'a> {
+    /// Imports the sync groups up to the first that has the instance.
+    fn find(file: &'a [Statement], instance: &str) -> Option<Self> {
+        file.iter()
+            .filter(|block| block.is("vrrp_sync_group") && block.word(1).is_ok())
+            .map(Self::read)
+            .find(|group| group.members.iter().any(|member| member == instance))
+    }
+
+    fn read(block: &'a Statement) -> Self {
+        let mut members = Vec::new();
+        for entry in block.entries("group") {
+            entry.take_all();
+            members.extend_from_slice(&entry.words);
+        }
+        Self { block, members }
+    }
+
+    /// Also marks the directive as imported.
+    fn uses_weights(&self) -> bool {
+        self.block.child("sync_group_tracking_weight|global_tracking").is_some()
+            || self.members.len() == 1
+    }
+}
+
 pub(super) fn add_to(
     group: Map,
     instance: &Statement,
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Map> {
-    let members = |it: &Statement| {
-        Vec::from_iter(
-            it.entries("group").inspect(|it| it.take_all()).flat_map(|it| it.words.clone()),
-        )
-    };
-    let sync_groups =
-        context.file.iter().filter(|it| it.is("vrrp_sync_group") && it.word(1).is_ok());
-    let sync = sync_groups
-        .map(|it| (it, members(it)))
-        .find(|(_, all)| all.iter().any(|it| it == instance.peek(1)));
-    let uses_weights = sync.as_ref().is_none_or(|(it, all)| {
-        it.child("sync_group_tracking_weight|global_tracking").is_some() || all.len() == 1
-    });
+    let sync_group = SyncGroup::find(context.file, instance.peek(1));
+    let uses_weights = sync_group.as_ref().is_none_or(SyncGroup::uses_weights);
+
     let mut trackers = Trackers { context, maps: Vec::new(), bonus: 0, has_haproxy: false };
     trackers.add(instance, uses_weights, draft)?;
-    sync.iter().try_for_each(|(it, _)| trackers.add(it, true, draft))?;
+    if let Some(sync_group) = &sync_group {
+        trackers.add(sync_group.block, true, draft)?;
+    }
     if matches!(context.haproxy, Fate::Kept(_)) && !trackers.has_haproxy {
         trackers.maps.push(Map::default().text("process", Some("haproxy")).number("fall", Some(3)));
     }
+
     let priority = i32::from(instance.value::<u8>("priority")?.unwrap_or(100));
-    let mut group = group
+    let group = group
         .number("priority", Some((priority + trackers.bonus).min(priority.max(254))))
-        .text("syncGroup", sync.as_ref().map(|it| it.0.peek(1)))
+        .text("syncGroup", sync_group.as_ref().map(|sync_group| sync_group.block.peek(1)))
         .list("track", trackers.maps.into_iter().map(Map::node));
+
     // A sync group's scripts run once, with its first member.
-    let led = sync.filter(|(_, all)| all[0] == instance.peek(1)).map(|it| it.0);
+    let led_group = sync_group.filter(|sync_group| sync_group.members[0] == instance.peek(1));
+    add_notify_keys(group, instance, led_group.map(|sync_group| sync_group.block), context, draft)
+}
+
+fn add_notify_keys(
+    mut group: Map,
+    instance: &Statement,
+    sync_group: Option<&Statement>,
+    context: Context<'_>,
+    draft: &mut Draft<'_>,
+) -> Result<Map> {
     let mut has_notify = false;
     for (keyword, key) in NOTIFY_KEYS {
         let mut lines = Vec::from_iter(notify(instance, keyword, context, draft)?);
-        if let Some((sync, state)) = led.zip(keyword.strip_prefix("notify_")) {
-            let arguments = shell_words::join(["GROUP", sync.peek(1), &state.to_uppercase(), "0"]);
-            lines.extend(notify(sync, keyword, context, draft)?);
-            lines.extend(
-                notify(sync, "notify", context, draft)?.map(|line| format!("{line} {arguments}")),
-            );
+        if let Some(sync_group) = sync_group
+            && let Some(state) = keyword.strip_prefix("notify_")
+        {
+            lines.extend(notify(sync_group, keyword, context, draft)?);
+            if let Some(line) = notify(sync_group, "notify", context, draft)? {
+                let arguments =
+                    shell_words::join(["GROUP", sync_group.peek(1), &state.to_uppercase(), "0"]);
+                lines.push(format!("{line} {arguments}"));
+            }
         }
+
         has_notify |= !lines.is_empty();
         group = group.texts(key, lines);
     }
@@ -78,15 +117,18 @@ fn notify(
     let Some(statement) = block.child(keyword) else { return Ok(None) };
     let script = Script::read(statement, draft)?;
     statement.take_all();
+
     if script.needs_haproxy(context.haproxy) {
         let line = statement.peek(1);
         let is_one_command = line.contains("haproxy") && !line.contains(['&', ';', '|']);
-        if is_one_command
-            && ["systemctl ", "service ", "/etc/init.d/"].iter().any(|it| line.contains(it))
-        {
+        let calls_init =
+            ["systemctl ", "service ", "/etc/init.d/"].iter().any(|command| line.contains(command));
+        if is_one_command && calls_init {
             statement.skip(Level::Different, "omitted, because it controls HAProxy");
             return Ok(None);
-        } else if script.acts_on("haproxy", &["start", "restart", "-f"]) {
+        }
+
+        if script.acts_on("haproxy", &["start", "restart", "-f"]) {
             statement.report_breaking(
                 "it starts HAProxy, whose ports kube-vip takes; remove that from the script",
             );
@@ -94,6 +136,7 @@ fn notify(
             statement.differs("it names HAProxy, which kube-vip replaces");
         }
     }
+
     Ok(Some(script.command(&statement.words[2..], context, draft)))
 }
 
@@ -109,48 +152,73 @@ impl Trackers<'_> {
     /// Without `uses_weights`, as in a sync group, keepalived drops weighted scripts and the weights of interfaces.
     fn add(&mut self, block: &Statement, uses_weights: bool, draft: &mut Draft<'_>) -> Result<()> {
         for entry in block.entries("track_interface") {
-            let weight = weight(entry)?.filter(|_| uses_weights);
+            let weight = weight(entry)?;
+            let weight = if uses_weights { weight } else { None };
             self.maps.push(
                 Map::of(entry).text("interface", Some(entry.word(0)?)).number("weight", weight),
             );
         }
+
         for (list, kind) in
             [("track_script", "vrrp_script"), ("track_process", "vrrp_track_process")]
         {
             for entry in block.entries(list) {
-                let Some(definition) = definition(self.context.file, kind, entry.word(0)?) else {
-                    entry.skip(
-                        Level::Different,
-                        format!("there is no {kind} of this name, so nothing is tracked"),
-                    );
-                    continue;
-                };
-                let default = definition.child("weight").map(weight).transpose()?.flatten();
-                let weight = weight(entry)?.or(default).filter(|it| *it != 0);
-                let map = match kind {
-                    "vrrp_script" => self.script(definition, draft)?,
-                    _ => self.process(definition)?,
-                };
-                match map {
-                    _ if weight.is_some() && !uses_weights => entry.skip(
-                        Level::Different,
-                        "omitted, because keepalived too ignores a weighted check in a sync group",
-                    ),
-                    Some(map) => self
-                        .maps
-                        .push(map.text("name", Some(entry.peek(0))).number("weight", weight)),
-                    None => self.bonus += i32::from(weight.unwrap_or(0).max(0)),
-                }
+                self.add_check(entry, kind, uses_weights, draft)?;
             }
         }
         Ok(())
     }
 
-    fn script(&mut self, definition: &Statement, draft: &mut Draft<'_>) -> Result<Option<Map>> {
+    /// Adds the script or process that `entry` names. `kind` is the keyword of its definition.
+    fn add_check(
+        &mut self,
+        entry: &Statement,
+        kind: &str,
+        uses_weights: bool,
+        draft: &mut Draft<'_>,
+    ) -> Result<()> {
+        let Some(definition) = definition(self.context.file, kind, entry.word(0)?) else {
+            entry.skip(
+                Level::Different,
+                format!("there is no {kind} of this name, so nothing is tracked"),
+            );
+            return Ok(());
+        };
+
+        let default_weight = match definition.child("weight") {
+            Some(line) => weight(line)?,
+            None => None,
+        };
+        let weight = weight(entry)?.or(default_weight).filter(|weight| *weight != 0);
+        let map = match kind {
+            "vrrp_script" => self.convert_script(definition, draft)?,
+            _ => self.convert_process(definition)?,
+        };
+
+        if weight.is_some() && !uses_weights {
+            entry.skip(
+                Level::Different,
+                "omitted, because keepalived too ignores a weighted check in a sync group",
+            );
+        } else if let Some(map) = map {
+            self.maps.push(map.text("name", Some(entry.peek(0))).number("weight", weight));
+        } else {
+            self.bonus += i32::from(weight.unwrap_or(0).max(0));
+        }
+        Ok(())
+    }
+
+    fn convert_script(
+        &mut self,
+        definition: &Statement,
+        draft: &mut Draft<'_>,
+    ) -> Result<Option<Map>> {
         let statement =
             definition.child("script").ok_or_else(|| definition.error("missing `script`"))?;
-        let (script, account) = (Script::read(statement, draft)?, account(definition));
+        let script = Script::read(statement, draft)?;
+        let account = account(definition);
         self.has_haproxy |= script.names_haproxy();
+
         if script.needs_haproxy(self.context.haproxy) {
             let line = statement.peek(1);
             let is_simple = line.ends_with(" haproxy") && !line.contains(['&', ';', '|']);
@@ -175,13 +243,16 @@ impl Trackers<'_> {
         };
         let map = map
             .duration("period", seconds(definition, "interval")?.or(Some(Duration::from_secs(1))))
-            .duration("timeout", seconds(definition, "timeout")?.filter(|it| !it.is_zero()))
+            .duration(
+                "timeout",
+                seconds(definition, "timeout")?.filter(|timeout| !timeout.is_zero()),
+            )
             .number("fall", definition.value::<u32>("fall")?.or(Some(1)))
             .number("rise", definition.value::<u32>("rise")?.or(Some(1)));
         Ok(Some(map))
     }
 
-    fn process(&mut self, definition: &Statement) -> Result<Option<Map>> {
+    fn convert_process(&mut self, definition: &Statement) -> Result<Option<Map>> {
         let statement =
             definition.child("process").ok_or_else(|| definition.error("missing `process`"))?;
         let is_haproxy = statement.word(1)?.contains("haproxy");
@@ -190,12 +261,15 @@ impl Trackers<'_> {
             definition.ignore();
             return Ok(None);
         }
+
         statement.take_all();
         switch(definition, "full_command");
         definition.child("param_match initial|param_match exact");
+
         // Processes are looked for twice a second.
         let fall = seconds(definition, "delay|terminate_delay")?
-            .map(|it| (it.as_millis() / 500).min(99) as u8 + 1);
+            .map(|delay| (delay.as_millis() / 500).min(99) as u8 + 1);
+
         let map = Map::of(statement).text("process", Some(statement.words[1..].join(" ")));
         Ok(Some(map.number("count", definition.value::<u32>("quorum")?).number("fall", fall)))
     }

@@ -23,17 +23,16 @@ pub(super) fn convert<'a>(
         block.skipped.set(true);
         return Ok(());
     }
+
     let protocol =
-        block.value::<String>("protocol")?.map_or("tcp".to_owned(), |it| it.to_lowercase());
-    let affinity = match block.child("persistence_timeout") {
-        Some(it) if it.peek(1).is_empty() => Some(Duration::from_secs(360)),
-        _ => seconds(block, "persistence_timeout")?.filter(|it| !it.is_zero()),
-    };
+        block.value::<String>("protocol")?.map_or("tcp".to_owned(), |name| name.to_lowercase());
+    let affinity = persistence_timeout(block)?;
     let scheduler = block.value("lb_algo|lvs_sched")?.unwrap_or("wlc".to_owned());
     let hashes_clients =
         block.child("sh-port|mh-port").is_none() && ["sh", "mh"].contains(&&*scheduler);
     // Direct routing and tunnels cannot change the port.
-    let keeps_port = block.value::<String>("lb_kind|lvs_method")?.is_some_and(|it| it != "NAT");
+    let keeps_port =
+        block.value::<String>("lb_kind|lvs_method")?.is_some_and(|method| method != "NAT");
     block.differs("a backend without kube-vip is reached at its own address, and sees this host as its client");
 
     let server_count = block.all("real_server").count();
@@ -43,20 +42,22 @@ pub(super) fn convert<'a>(
         draft.reserve(block, block.size())?;
         draft.reserve_searches(block, server_count, block.children.len())?;
 
-        let statements = block.all("real_server").chain(block.child("sorry_server"));
-        let servers = statements.map(|it| server([it, block], (port, keeps_port), context, draft));
-        let mut servers: Vec<_> = servers.collect::<Result<_>>()?;
+        let mut servers = Vec::new();
+        for statement in block.all("real_server").chain(block.child("sorry_server")) {
+            servers.push(server(statement, block, port, keeps_port, context, draft)?);
+        }
+
         let counts_connections = schedule(block, &scheduler, &mut servers);
         // The proxy cannot listen where a local server does, and the other hosts may have one too.
-        let is_local = |it: &Server<'_>| {
-            it.port == Some(port) && it.host.parse().ok().is_none_or(|it| draft.is_local(it))
-        };
-        let needs_proxy = counts_connections && protocol == "tcp" && !servers.iter().any(is_local);
+        let needs_proxy = counts_connections
+            && protocol == "tcp"
+            && !servers.iter().any(|server| may_listen_locally(server, port, draft));
         if needs_proxy {
             block.differs("uses the TCP proxy, to choose by open connections");
         } else if counts_connections {
             block.differs("connections are spread by weight, and not counted");
         }
+
         let map = Map::of(block)
             .text("name", vips.first().map(|vip| format!("{protocol}-{vip}-{port}")))
             .text("type", Some(&protocol))
@@ -65,29 +66,48 @@ pub(super) fn convert<'a>(
             .text("sessionAffinity", (affinity.is_some() || hashes_clients).then_some("ClientIP"))
             .duration(
                 "sessionAffinityTimeout",
-                affinity.map(|it| it.min(Duration::from_hours(24))),
+                affinity.map(|timeout| timeout.min(Duration::from_hours(24))),
             );
         draft.balancers.push(Balancer { map, vips, servers, needs_proxy, ..Balancer::default() });
     }
     Ok(())
 }
 
+fn persistence_timeout(block: &Statement) -> Result<Option<Duration>> {
+    if block.child("persistence_timeout").is_some_and(|line| line.peek(1).is_empty()) {
+        return Ok(Some(Duration::from_secs(360)));
+    }
+    Ok(seconds(block, "persistence_timeout")?.filter(|timeout| !timeout.is_zero()))
+}
+
+fn may_listen_locally(server: &Server<'_>, port: u16, draft: &Draft<'_>) -> bool {
+    server.port == Some(port)
+        && server.host.parse().ok().is_none_or(|address| draft.is_local(address))
+}
+
 /// Expresses an IPVS scheduler in weights and backups. Returns whether it chooses by open connections.
 fn schedule(block: &Statement, scheduler: &str, servers: &mut [Server<'_>]) -> bool {
     match scheduler {
-        "rr" | "lc" => servers.iter_mut().for_each(|it| it.weight = it.weight.min(1)),
+        "rr" | "lc" => {
+            for server in servers.iter_mut() {
+                server.weight = server.weight.min(1);
+            }
+        }
         "fo" => {
-            servers.sort_by_key(|it| (it.is_backup, std::cmp::Reverse(it.weight)));
-            servers.iter_mut().skip(1).for_each(|it| it.is_backup = true);
+            servers.sort_by_key(|server| (server.is_backup, std::cmp::Reverse(server.weight)));
+            for server in servers.iter_mut().skip(1) {
+                server.is_backup = true;
+            }
         }
         "dh" | "lblc" | "lblcr" | "ovf" => block.report_breaking(format!(
             "{scheduler} is not supported, so connections are spread by weight"
         )),
         _ => {}
     }
+
     // keepalived replaces an unknown name with wlc.
     !["rr", "wrr", "sh", "mh"].contains(&scheduler)
-        && servers.iter().filter(|it| !it.is_backup).count() > 1
+        && servers.iter().filter(|server| !server.is_backup).count() > 1
 }
 
 fn ports(
@@ -100,10 +120,11 @@ fn ports(
             let group = definition(context.file, "virtual_server_group", &name);
             let group = group
                 .ok_or_else(|| block.error("there is no virtual_server_group of this name"))?;
-            group.children.iter().map(|it| (it, 0)).collect()
+            group.children.iter().map(|entry| (entry, 0)).collect()
         }
         None => vec![(block, 1)],
     };
+
     let mut ports: BTreeMap<u16, Vec<IpAddr>> = BTreeMap::new();
     for (entry, first) in frontends {
         if entry.peek(first) == "fwmark" || matches!(entry.peek(first + 1), "" | "0") {
@@ -113,10 +134,12 @@ fn ports(
             );
             continue;
         }
+
         entry.take_all();
         let addresses = range(entry.word(first)?)
             .ok_or_else(|| entry.error("expected an IP address, or a range of up to 256"))?;
         draft.reserve(entry, addresses.len())?;
+
         for address in addresses {
             if draft.adopts(entry, address) {
                 ports.entry(entry.parse(first + 1)?).or_default().push(address);
@@ -131,8 +154,10 @@ fn ports(
 }
 
 fn server<'a>(
-    scopes @ [statement, _]: [&'a Statement; 2],
-    (front_port, keeps_port): (u16, bool),
+    statement: &'a Statement,
+    service: &Statement,
+    front_port: u16,
+    keeps_port: bool,
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Server<'a>> {
@@ -142,20 +167,19 @@ fn server<'a>(
         statement.parse(2)?
     };
     let address = SocketAddr::new(statement.parse(1)?, port);
+    // The agent puts the host's address in place of `localhost`.
+    let host =
+        if address.ip().is_loopback() { "localhost".to_owned() } else { address.ip().to_string() };
+
     Ok(Server {
         statement,
-        // The agent puts the host's address in its place.
-        host: if address.ip().is_loopback() {
-            "localhost".to_owned()
-        } else {
-            address.ip().to_string()
-        },
+        host,
         port: Some(port),
         max_connections: None,
         weight: statement.value("weight")?.unwrap_or(1),
         is_backup: statement.is("sorry_server"),
         keeps_clients: false,
-        check: checks::convert(scopes, address, context, draft)?,
+        check: checks::convert(statement, service, address, context, draft)?,
     })
 }
 
@@ -166,11 +190,18 @@ fn range(text: &str) -> Option<Vec<IpAddr>> {
     let radix = if prefix.ends_with('.') { 10 } else { 16 };
     let numbers =
         u16::from_str_radix(first, radix).ok()?..=u16::from_str_radix(last, radix).ok()?;
-    let text = |number| {
-        if radix == 10 { format!("{prefix}{number}") } else { format!("{prefix}{number:x}") }
-    };
-    Some(numbers)
-        .filter(|it| (1..=256).contains(&it.len()))?
-        .map(|number| text(number).parse().ok())
+    if !(1..=256).contains(&numbers.len()) {
+        return None;
+    }
+
+    numbers
+        .map(|number| {
+            let address = if radix == 10 {
+                format!("{prefix}{number}")
+            } else {
+                format!("{prefix}{number:x}")
+            };
+            address.parse().ok()
+        })
         .collect()
 }
