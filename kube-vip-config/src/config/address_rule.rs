@@ -46,10 +46,14 @@ impl NodeRule {
     /// `None` if the node is not eligible. A node with unknown labels matches no selector.
     pub fn score(&self, labels: Option<&Labels>) -> Option<u32> {
         let matches = |selector: &Selector| {
-            selector.is_empty() || labels.is_some_and(|it| selector.matches(it))
+            selector.is_empty() || labels.is_some_and(|labels| selector.matches(labels))
         };
-        let weights = self.preferred.iter().filter(|(_, selector)| matches(selector));
-        matches(&self.eligible).then(|| weights.map(|(weight, _)| weight).sum())
+        if !matches(&self.eligible) {
+            return None;
+        }
+
+        let preferences = self.preferred.iter().filter(|(_, selector)| matches(selector));
+        Some(preferences.map(|(weight, _)| weight).sum())
     }
 }
 
@@ -62,8 +66,12 @@ impl Config {
 
     /// Whether this node is eligible for an address.
     pub fn may_own(&self, address: &IpAddr) -> bool {
-        let rule = self.features.rules.get(address).and_then(|rule| rule.nodes.as_ref());
-        rule.is_none_or(|it| it.score(self.features.node_labels.get(&self.local_peer.id)).is_some())
+        let Some(rule) = self.features.rules.get(address).and_then(|rule| rule.nodes.as_ref())
+        else {
+            return true;
+        };
+        let labels = self.features.node_labels.get(&self.local_peer.id);
+        rule.score(labels).is_some()
     }
 
     /// Whether this agent announces routes, and never answers on a link.

@@ -147,7 +147,7 @@ impl Forwarding {
 
     /// The method's name in the configuration.
     pub fn word(self) -> &'static str {
-        Self::ALL.iter().find(|(_, way)| *way == self).map_or("auto", |(word, _)| word)
+        Self::ALL.iter().find(|(_, method)| *method == self).map_or("auto", |(word, _)| word)
     }
 }
 
@@ -201,8 +201,7 @@ impl HttpBackend {
 
     /// Name or address without the port.
     pub fn host(&self) -> &str {
-        let parsed = self.authority.rsplit_once(':');
-        let host = match parsed {
+        let host = match self.authority.rsplit_once(':') {
             Some((host, port)) if !port.contains(']') => host,
             _ => &self.authority,
         };

@@ -17,29 +17,35 @@ impl Config {
     pub fn checked(mut self, source: &str) -> Result<Self, ConfigError> {
         let vips: Vec<IpAddr> = self.vips.addresses().copied().collect();
         let mut found = Problems::default();
+
         for vip in &vips {
             found.add("vip", unicast(*vip).or_else(|| rules::vip(*vip)));
         }
         found.add("vip", rules::vip_count(vips.len()));
-        found.peers(&self, &vips);
+
+        found.check_peers(&self, &vips);
         for (index, balancer) in self.load_balancers.iter().enumerate() {
             let path = format!("loadBalancers[{index}]");
-            found.balancer(&path, balancer, &vips);
+            found.check_balancer(&path, balancer, &vips);
             let notices = rules::backend_notices(balancer, &vips);
             self.notices.extend(notices.iter().map(|notice| format!("{path}.backends: {notice}")));
         }
-        let cgroup = self.cgroup_root.as_ref();
-        found
-            .add("cgroupRoot", cgroup.and_then(|path| rules::cgroup_root(&path.to_string_lossy())));
+
+        if let Some(path) = &self.cgroup_root {
+            found.add("cgroupRoot", rules::cgroup_root(&path.to_string_lossy()));
+        }
         found.add(
             "announceInterval",
             duration_error(self.announce_interval, &rules::ANNOUNCE_INTERVALS),
         );
-        if !found.0.is_empty() {
-            return Err(ConfigError::new(source, found.0));
+
+        let Problems(problems) = found;
+        if !problems.is_empty() {
+            return Err(ConfigError::new(source, problems));
         }
-        let own = self.peers().map(|peer| peer.addresses.len()).sum();
-        let needs = RequiredEntries::of(vips.len(), own, &self.load_balancers);
+
+        let host_addresses = self.peers().map(|peer| peer.addresses.len()).sum();
+        let needs = RequiredEntries::of(vips.len(), host_addresses, &self.load_balancers);
         self.limits.frontends = self.limits.frontends.max(capacity_for(needs.frontends));
         self.limits.backends = self.limits.backends.max(capacity_for(needs.backends));
         Ok(self)
@@ -51,46 +57,55 @@ struct Problems(Vec<Problem>);
 
 impl Problems {
     fn add(&mut self, path: &str, refusal: Option<String>) {
-        let problem =
-            |message| Problem { origin: None, line: None, path: path.to_owned(), message };
-        self.0.extend(refusal.map(problem));
+        if let Some(message) = refusal {
+            self.0.push(Problem { origin: None, line: None, path: path.to_owned(), message });
+        }
     }
 
-    fn peers(&mut self, config: &Config, vips: &[IpAddr]) {
+    fn add_under(&mut self, path: &str, key: &str, refusal: Option<String>) {
+        self.add(&format!("{path}.{key}"), refusal);
+    }
+
+    fn check_peers(&mut self, config: &Config, vips: &[IpAddr]) {
         let mut distinct = DistinctPeers::default();
         for (index, peer) in config.peers().enumerate() {
-            let path = index
-                .checked_sub(1)
-                .map_or("localPeer".to_owned(), |it| format!("remotePeers[{it}]"));
-            let mut add = |key: &str, refusal| self.add(&format!("{path}.{key}"), refusal);
-            add("id", rules::peer_id(&peer.id));
-            add("port", port(peer.port));
+            let path = match index {
+                0 => "localPeer".to_owned(),
+                _ => format!("remotePeers[{}]", index - 1),
+            };
+            self.add_under(&path, "id", rules::peer_id(&peer.id));
+            self.add_under(&path, "port", port(peer.port));
+
             if peer.addresses.is_empty() && !config.single_node {
-                add("address", Some("missing; the host needs an IP address of its own".to_owned()));
+                let message = "missing; the host needs an IP address of its own";
+                self.add_under(&path, "address", Some(message.to_owned()));
             }
             for (index, address) in peer.addresses.iter().enumerate() {
                 let earlier = &peer.addresses[..index];
                 let refusal = rules::peer_address(*address, earlier, vips, config.single_node);
-                add("address", unicast(*address).or(refusal));
+                self.add_under(&path, "address", unicast(*address).or(refusal));
             }
+
             if let Some((key, refusal)) = distinct.add(peer, &path) {
-                add(key, Some(refusal));
+                self.add_under(&path, key, Some(refusal));
             }
         }
     }
 
-    fn balancer(&mut self, path: &str, balancer: &LoadBalancer, vips: &[IpAddr]) {
-        let mut add = |key: &str, refusal| self.add(&format!("{path}.{key}"), refusal);
-        add("port", port(balancer.port));
-        add("backends", rules::backend_count(balancer));
+    fn check_balancer(&mut self, path: &str, balancer: &LoadBalancer, vips: &[IpAddr]) {
+        self.add_under(path, "port", port(balancer.port));
+
+        self.add_under(path, "backends", rules::backend_count(balancer));
         for backend in balancer.backends.iter() {
             let address = backend.address;
             let refusal =
                 rules::backend_address(address, vips).map(|why| format!("{address} {why}"));
-            add("backends", unicast(address).or(refusal).or(port(backend.port)));
+            self.add_under(path, "backends", unicast(address).or(refusal).or(port(backend.port)));
         }
+
         if let Some(check) = &balancer.health_check {
-            add("healthCheck.period", duration_error(check.period, &rules::CHECK_PERIODS));
+            let refusal = duration_error(check.period, &rules::CHECK_PERIODS);
+            self.add_under(path, "healthCheck.period", refusal);
         }
     }
 }

@@ -78,13 +78,15 @@ pub struct Pattern {
 impl Pattern {
     /// The expression that matches exactly these bytes.
     pub fn escape(bytes: &[u8]) -> String {
-        bytes.iter().fold(String::new(), |mut all, byte| {
-            match char::from(*byte) {
-                plain @ ' '..='~' => all += &regex::escape(&plain.to_string()),
-                _ => drop(write!(all, r"\x{byte:02x}")),
+        let mut escaped = String::new();
+        for byte in bytes {
+            if let plain @ ' '..='~' = char::from(*byte) {
+                escaped += &regex::escape(&plain.to_string());
+            } else {
+                let _ = write!(escaped, r"\x{byte:02x}");
             }
-            all
-        })
+        }
+        escaped
     }
 
     pub fn compile(&self) -> Result<Regex, String> {

@@ -76,15 +76,16 @@ impl ReplyDevices {
 /// Glob match in which `*` is the only wildcard.
 fn glob_matches(pattern: &str, name: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == name };
-    let Some(mut left) = name.strip_prefix(head) else { return false };
+    let Some(mut remaining) = name.strip_prefix(head) else { return false };
+
     let mut parts: Vec<&str> = rest.split('*').collect();
     let tail = parts.pop().unwrap_or_default();
     for part in parts {
         // The earliest match leaves the most input for the remaining parts.
-        let Some(at) = left.find(part) else { return false };
-        left = &left[at + part.len()..];
+        let Some(at) = remaining.find(part) else { return false };
+        remaining = &remaining[at + part.len()..];
     }
-    left.ends_with(tail)
+    remaining.ends_with(tail)
 }
 
 #[cfg(test)]

@@ -58,7 +58,8 @@ pub struct EgressService {
 impl EgressService {
     /// Whether the port and network annotations select a destination.
     pub fn selects(&self, protocol: u8, destination: SocketAddr) -> bool {
-        let is_in = |networks: &[IpNet]| networks.iter().any(|it| it.contains(&destination.ip()));
+        let is_in =
+            |networks: &[IpNet]| networks.iter().any(|network| network.contains(&destination.ip()));
         includes(&self.ports, protocol, destination.port())
             && (self.allowed.is_empty() || is_in(&self.allowed))
             && !is_in(&self.denied)
@@ -66,14 +67,17 @@ impl EgressService {
 
     /// Whether `flush-conntrack` deletes a connection, given the addresses of its first packet. Connections of Pods stay.
     pub fn flushes(&self, protocol: u8, source: IpAddr, destination: SocketAddr) -> bool {
-        [(source, &self.ports), (destination.ip(), &self.flushed_ports)].iter().any(
-            |(address, ports)| {
-                self.vips.contains(address) && includes(ports, protocol, destination.port())
-            },
-        )
+        let port = destination.port();
+        let is_outbound = self.vips.contains(&source) && includes(&self.ports, protocol, port);
+        is_outbound
+            || self.vips.contains(&destination.ip())
+                && includes(&self.flushed_ports, protocol, port)
     }
 }
 
 fn includes(ports: &BTreeSet<(Protocol, u16)>, protocol: u8, port: u16) -> bool {
-    ports.is_empty() || ports.iter().any(|it| (it.0 as u8, it.1) == (protocol, port))
+    ports.is_empty()
+        || ports.iter().any(|&(listed_protocol, listed_port)| {
+            listed_protocol as u8 == protocol && listed_port == port
+        })
 }

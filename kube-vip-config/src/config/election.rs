@@ -60,8 +60,6 @@ impl Election {
 
     /// Whether a running agent can reload to `other`. Only the secret and VRRP groups may change.
     pub fn can_become(&self, other: &Self) -> bool {
-        let is_insecure =
-            |election: &Self| election.secret().map(|it| *it == SecretSource::Insecure);
         let is_same = match (self, other) {
             (Self::Quorum(old), Self::Quorum(new)) => {
                 Quorum { secret: old.secret.clone(), ..(**new).clone() } == **old
@@ -69,7 +67,12 @@ impl Election {
             (Self::Vrrp(_), Self::Vrrp(_)) => true,
             _ => self == other,
         };
-        is_same && is_insecure(self) == is_insecure(other)
+        is_same && self.is_insecure() == other.is_insecure()
+    }
+
+    /// `None` if the election has no secret source.
+    fn is_insecure(&self) -> Option<bool> {
+        self.secret().map(|source| *source == SecretSource::Insecure)
     }
 }
 

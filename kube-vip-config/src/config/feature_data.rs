@@ -40,6 +40,7 @@ impl FeatureData {
         if self.get() == value.as_ref() {
             return false;
         }
+
         match value {
             Some(value) => self.0.insert(TypeId::of::<T>(), Arc::new(value)),
             None => self.0.remove(&TypeId::of::<T>()),

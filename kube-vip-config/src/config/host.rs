@@ -162,23 +162,31 @@ impl Config {
 
     /// The VIPs that cannot be served in WireGuard mode.
     pub fn vips_without_tunnel(&self) -> impl Iterator<Item = &IpAddr> {
-        let vips = self.wireguard.iter().flat_map(|_| self.vips.addresses());
-        vips.filter(|vip| self.tunnel(vip).is_none())
+        // Other modes skip the walk over all VIPs.
+        let count = if self.wireguard.is_some() { self.vips.len() } else { 0 };
+        self.vips.addresses().take(count).filter(|vip| self.tunnel(vip).is_none())
     }
 
     /// Whether the configurations are equal apart from VIPs and Services.
     pub fn has_same_rest(&self, other: &Self) -> bool {
-        let (vips, services) = (other.vips.clone(), other.services.clone());
+        let vips = other.vips.clone();
+        let services = other.services.clone();
         Self { vips, services, ..self.clone() } == *other
     }
 
     /// A copy without IPv6 VIPs.
     pub fn of_ipv4(&self) -> Self {
         let mut config = self.clone();
-        self.vips.addresses().filter(|vip| vip.is_ipv6()).for_each(|vip| config.vips.remove(vip));
-        let own = config.load_balancers.iter_mut().filter_map(|it| it.vips.as_mut());
-        own.for_each(|vips| vips.retain(IpAddr::is_ipv4));
         config.limits.ipv6 = false;
+
+        for vip in self.vips.addresses().filter(|vip| vip.is_ipv6()) {
+            config.vips.remove(vip);
+        }
+        for balancer in &mut config.load_balancers {
+            if let Some(vips) = &mut balancer.vips {
+                vips.retain(IpAddr::is_ipv4);
+            }
+        }
         config
     }
 

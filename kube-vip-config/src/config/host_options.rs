@@ -145,19 +145,21 @@ impl Config {
         balancer: &'a LoadBalancer,
         backend: &SocketAddr,
     ) -> Option<&'a HealthCheck> {
-        let own =
-            self.options_of(&balancer.name).backends.get(backend).filter(|it| it.has_own_check);
-        own.map_or(balancer.health_check.as_deref(), |it| it.check.as_ref())
+        match self.options_of(&balancer.name).backends.get(backend) {
+            Some(options) if options.has_own_check => options.check.as_ref(),
+            _ => balancer.health_check.as_deref(),
+        }
     }
 
     /// All checks of backends, each with its load balancer's name.
     pub fn health_checks(&self) -> impl Iterator<Item = (&str, &HealthCheck)> {
-        let balanced = self.load_balancers.iter().map(|it| (&*it.name, it.health_check.as_deref()));
-        let proxied = self.http_balancers.iter().map(|it| (&*it.name, it.health_check.as_ref()));
+        let balanced = self.load_balancers.iter().map(|lb| (&*lb.name, lb.health_check.as_deref()));
+        let proxied = self.http_balancers.iter().map(|lb| (&*lb.name, lb.health_check.as_ref()));
         let individual = self.features.host.balancers.iter().flat_map(|(name, options)| {
-            let all = options.backends.values().chain(options.names.iter().map(|it| &it.options));
-            all.map(|it| (&**name, it.check.as_ref()))
+            let named = options.names.iter().map(|backend| &backend.options);
+            options.backends.values().chain(named).map(|backend| (&**name, backend.check.as_ref()))
         });
+
         balanced.chain(proxied).chain(individual).filter_map(|(name, check)| Some((name, check?)))
     }
 

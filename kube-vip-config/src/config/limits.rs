@@ -43,12 +43,15 @@ pub(crate) struct RequiredEntries {
 }
 
 impl RequiredEntries {
-    /// Counts every load balancer once per address it is reached at; `own` is the number of the hosts' addresses.
-    pub(crate) fn of(vips: usize, own: usize, load_balancers: &[LoadBalancer]) -> Self {
+    /// Counts every load balancer once per address it is reached at.
+    pub(crate) fn of(vips: usize, host_addresses: usize, load_balancers: &[LoadBalancer]) -> Self {
         let mut needs = Self { frontends: 0, backends: 0 };
         for lb in load_balancers {
-            let addresses =
-                if lb.bind_to_vip { lb.vips.as_ref().map_or(vips, Vec::len) } else { own.max(2) };
+            let addresses = if lb.bind_to_vip {
+                lb.vips.as_ref().map_or(vips, Vec::len)
+            } else {
+                host_addresses.max(2)
+            };
             needs.frontends += addresses;
             needs.backends += addresses * lb.backends.len();
         }

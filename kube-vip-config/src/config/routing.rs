@@ -104,7 +104,7 @@ impl Router {
 
     /// Whether both routers have the same address and port.
     pub fn is_at(&self, other: &Self) -> bool {
-        (&self.address, self.port) == (&other.address, other.port)
+        self.address == other.address && self.port == other.port
     }
 }
 
@@ -169,8 +169,10 @@ pub struct LabelTerm {
 impl LabelTerm {
     /// Whether the labels match this term.
     pub fn is_met(&self, labels: &BTreeMap<String, String>) -> bool {
-        let fits = |found: &String| self.value.as_ref().is_none_or(|value| value == found);
-        labels.get(&self.key).is_some_and(fits) != self.negated
+        let matches = labels
+            .get(&self.key)
+            .is_some_and(|found| self.value.as_ref().is_none_or(|value| value == found));
+        matches != self.negated
     }
 }
 

@@ -60,6 +60,7 @@ pub(crate) fn unicast(address: IpAddr, text: &str) -> Option<String> {
     if canonical != address {
         return Some(format!("{} is an IPv4-mapped IPv6 address; use {canonical}", quote(text)));
     }
+
     let kind = match address {
         _ if address.is_unspecified() => "the unspecified address",
         _ if address.is_multicast() => "a multicast address",
@@ -116,27 +117,30 @@ pub(crate) struct DistinctPeers {
 impl DistinctPeers {
     /// Adds a peer. If it duplicates an earlier one, returns the field name and an error message.
     pub(crate) fn add(&mut self, peer: &Peer, path: &str) -> Option<(&'static str, String)> {
-        let id = self.ids.get(&peer.id).map(|other| {
-            (
-                "id",
-                format!(
-                    "{} is already the id of {other}; peer ids must be unique",
-                    quote(&peer.id)
-                ),
-            )
-        });
-        let address = peer.addresses.iter().find_map(|address| {
-            let other = self.addresses.get(address)?;
-            Some((
-                "address",
-                format!("{address} is already used by {other}; peer addresses must be unique"),
-            ))
-        });
+        let duplicate = self.find_duplicate(peer);
+
         self.ids.entry(peer.id.clone()).or_insert_with(|| path.to_owned());
         for address in &peer.addresses {
             self.addresses.entry(*address).or_insert_with(|| path.to_owned());
         }
-        id.or(address)
+        duplicate
+    }
+
+    fn find_duplicate(&self, peer: &Peer) -> Option<(&'static str, String)> {
+        if let Some(other) = self.ids.get(&peer.id) {
+            let id = quote(&peer.id);
+            return Some((
+                "id",
+                format!("{id} is already the id of {other}; peer ids must be unique"),
+            ));
+        }
+
+        peer.addresses.iter().find_map(|address| {
+            let other = self.addresses.get(address)?;
+            let message =
+                format!("{address} is already used by {other}; peer addresses must be unique");
+            Some(("address", message))
+        })
     }
 }
 
@@ -156,10 +160,12 @@ pub(crate) fn backend_address(address: IpAddr, vips: &[IpAddr]) -> Option<&'stat
 }
 
 pub(crate) fn backend_count(balancer: &LoadBalancer) -> Option<String> {
-    let (count, slots) = (balancer.backends.len(), balancer.table_size.slots());
+    let count = balancer.backends.len();
     if count > MAX_MEMBERS {
         return Some(format!("too many backends: {count} (maximum {MAX_MEMBERS})"));
     }
+
+    let slots = balancer.table_size.slots();
     (count > slots as usize).then(|| {
         format!(
             "{count} backends, but the table has {slots} slots: some would never be chosen; \
@@ -174,14 +180,18 @@ pub(crate) fn backend_notices(balancer: &LoadBalancer, vips: &[IpAddr]) -> Vec<S
     if backends.is_empty() {
         return vec!["no backends configured; connections will be refused".to_owned()];
     }
+
     let mut notices = Vec::new();
     if backends.iter().all(|backend| backend.weight == 0) {
         notices.push("all backends have weight 0; connections will be refused".to_owned());
     }
-    for vip in balancer.vips.as_deref().unwrap_or(vips).iter().filter(|_| balancer.bind_to_vip) {
-        if !backends.iter().any(|backend| backend.address.is_ipv4() == vip.is_ipv4()) {
-            let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
-            notices.push(format!("no {family} backend; connections to {vip} will be refused"));
+
+    if balancer.bind_to_vip {
+        for vip in balancer.vips.as_deref().unwrap_or(vips) {
+            if !backends.iter().any(|backend| backend.address.is_ipv4() == vip.is_ipv4()) {
+                let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
+                notices.push(format!("no {family} backend; connections to {vip} will be refused"));
+            }
         }
     }
     notices
@@ -204,7 +214,8 @@ pub(crate) fn cgroup_root(text: &str) -> Option<String> {
 
 /// The error message for a duration `text` that is malformed or outside `bounds`.
 pub(crate) fn invalid_duration(text: &str, bounds: &RangeInclusive<Duration>) -> String {
-    let (min, max) = (format_duration(*bounds.start()), format_duration(*bounds.end()));
+    let min = format_duration(*bounds.start());
+    let max = format_duration(*bounds.end());
     format!("{} is invalid: expected a duration from {min} to {max}, e.g. 3s or 500ms", quote(text))
 }
 

@@ -82,12 +82,20 @@ impl Config {
 
     /// The warnings that are new since `before`.
     pub fn warnings_since(&self, before: &Self) -> BTreeSet<String> {
-        let of_services = before.services.changes(&self.services).flat_map(|change| {
-            let old: Vec<String> = change.old.into_iter().flat_map(warnings).collect();
-            change.new.into_iter().flat_map(warnings).filter(move |it| !old.contains(it))
-        });
-        let notices = self.notices.iter().filter(|it| !before.notices.contains(it));
-        notices.cloned().chain(of_services).collect()
+        let mut added: BTreeSet<String> = self
+            .notices
+            .iter()
+            .filter(|notice| !before.notices.contains(notice))
+            .cloned()
+            .collect();
+
+        for change in before.services.changes(&self.services) {
+            let Some(new) = change.new else { continue };
+            let old: Vec<String> =
+                change.old.map(|old| warnings(old).collect()).unwrap_or_default();
+            added.extend(warnings(new).filter(|warning| !old.contains(warning)));
+        }
+        added
     }
 
     /// Removes the Service and DNS-derived VIPs for which `why` returns an error. Returns the previous configuration
@@ -96,18 +104,21 @@ impl Config {
         &mut self,
         mut why: impl FnMut(&Self, IpAddr) -> Option<String>,
     ) -> Option<Self> {
-        let (mut whole, mut left_out) = (None, BTreeSet::new());
         let services = self.services.clone();
         let of_services = services
             .values()
             .flat_map(|service| service.vips.iter().map(|vip| (Some(&service.name), *vip)));
         let named = self.vips.iter().filter(|(_, vip)| vip.named).map(|(vip, _)| (None, *vip));
         let vips: Vec<(Option<&Name>, IpAddr)> = of_services.chain(named).collect();
+
+        let mut previous = None;
+        let mut left_out = BTreeSet::new();
         for (name, vip) in vips {
             let Some(why) = why(self, vip) else { continue };
-            if whole.is_none() {
-                whole = Some(self.clone());
+            if previous.is_none() {
+                previous = Some(self.clone());
             }
+
             match name.and_then(|name| self.services.get_mut(name)) {
                 Some(service) => {
                     Arc::make_mut(service)
@@ -118,18 +129,35 @@ impl Config {
             }
             left_out.insert(vip);
         }
+
         if left_out.is_empty() {
             return None;
         }
-        let stays = |vip: &IpAddr| !left_out.contains(vip);
-        left_out.iter().for_each(|vip| self.vips.remove(vip));
-        for service in self.services.values_mut().filter(|it| !it.vips.iter().all(stays)) {
-            Arc::make_mut(service).vips.retain(stays);
+
+        self.remove_vips(&left_out);
+        previous
+    }
+
+    /// Also removes the load balancers that are left without a VIP.
+    fn remove_vips(&mut self, removed: &BTreeSet<IpAddr>) {
+        for vip in removed {
+            self.vips.remove(vip);
         }
-        let vips = self.load_balancers.iter_mut().filter_map(|it| it.vips.as_mut());
-        vips.for_each(|vips| vips.retain(stays));
-        self.load_balancers.retain(|it| it.vips.as_ref().is_none_or(|vips| !vips.is_empty()));
-        whole
+
+        let stays = |vip: &IpAddr| !removed.contains(vip);
+        for service in self.services.values_mut() {
+            if !service.vips.iter().all(stays) {
+                Arc::make_mut(service).vips.retain(stays);
+            }
+        }
+
+        for balancer in &mut self.load_balancers {
+            if let Some(vips) = &mut balancer.vips {
+                vips.retain(stays);
+            }
+        }
+        self.load_balancers
+            .retain(|balancer| balancer.vips.as_ref().is_none_or(|vips| !vips.is_empty()));
     }
 }
 

@@ -241,8 +241,8 @@ impl Vips {
     pub fn insert(&mut self, address: IpAddr, vip: impl Into<Arc<Vip>>) {
         let vip = vip.into();
         if self.all.get(&address) != Some(&vip) {
-            self.uncount(&address);
-            let shared = count(Arc::make_mut(&mut self.records), vip);
+            self.release_record(&address);
+            let shared = share_record(Arc::make_mut(&mut self.records), vip);
             self.all.insert(address, shared);
         }
     }
@@ -256,11 +256,11 @@ impl Vips {
     }
 
     pub fn remove(&mut self, address: &IpAddr) {
-        self.uncount(address);
+        self.release_record(address);
         self.all.remove(address);
     }
 
-    fn uncount(&mut self, address: &IpAddr) {
+    fn release_record(&mut self, address: &IpAddr) {
         let Some(vip) = self.all.get(address) else { return };
         if let Entry::Occupied(mut entry) = Arc::make_mut(&mut self.records).entry(Arc::clone(vip))
         {
@@ -287,7 +287,7 @@ impl Vips {
 
     /// The addresses that only one of two maps has, or that have different records, in ascending order.
     pub fn differences<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a IpAddr> {
-        self.all.changes(&other.all).map(|it| it.key)
+        self.all.changes(&other.all).map(|change| change.key)
     }
 }
 
@@ -295,14 +295,17 @@ impl<V: Into<Arc<Vip>>> FromIterator<(IpAddr, V)> for Vips {
     fn from_iter<I: IntoIterator<Item = (IpAddr, V)>>(all: I) -> Self {
         let mut all: CowMap<_, Arc<Vip>> =
             all.into_iter().map(|(address, vip)| (address, vip.into())).collect();
+
         let mut records = HashMap::new();
-        all.values_mut().for_each(|vip| *vip = count(&mut records, Arc::clone(vip)));
+        for vip in all.values_mut() {
+            *vip = share_record(&mut records, Arc::clone(vip));
+        }
         Self { all, records: Arc::new(records) }
     }
 }
 
 /// Increments a record's use count and returns its shared instance.
-fn count(records: &mut HashMap<Arc<Vip>, usize>, vip: Arc<Vip>) -> Arc<Vip> {
+fn share_record(records: &mut HashMap<Arc<Vip>, usize>, vip: Arc<Vip>) -> Arc<Vip> {
     let entry = records.entry(vip);
     let shared = Arc::clone(entry.key());
     *entry.or_default() += 1;

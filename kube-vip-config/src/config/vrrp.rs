@@ -143,13 +143,14 @@ impl Group {
         } else {
             (Version::V3, MAX_ADVERTISED_IPV6)
         };
+
         Advertisement {
             version,
             id: self.id,
             priority: self.priority,
             interval: self.interval,
             addresses: self.advertised().filter(|vip| vip.is_ipv4() == is_ipv4).take(max).collect(),
-            password: self.password.filter(|_| version == Version::V2),
+            password: if version == Version::V2 { self.password } else { None },
             pseudo_header: version == Version::V3 && (self.pseudo_header || !is_ipv4),
         }
     }
@@ -159,27 +160,29 @@ impl Group {
             Tracked::Command { command, .. } => Some(command),
             Tracked::Interface(_) | Tracked::Server(..) => None,
         });
-        tracked.chain(self.notify.iter().map(|it| &it.command))
+        tracked.chain(self.notify.iter().map(|notify| &notify.command))
     }
 
     /// The commands to run on entering a state.
     pub fn notifications(&self, state: State, priority: u8) -> Vec<Command> {
-        let command = |notify: &Notify| {
+        let mut commands = Vec::new();
+        for notify in &self.notify {
+            if notify.state.is_some_and(|selected| selected != state) {
+                continue;
+            }
+
             let mut command = notify.command.clone();
             if notify.state.is_none() {
-                let (name, state) = (self.name.clone(), state.name().to_uppercase());
                 command.arguments.extend([
                     "INSTANCE".to_owned(),
-                    name,
-                    state,
+                    self.name.clone(),
+                    state.name().to_uppercase(),
                     priority.to_string(),
                 ]);
             }
-            command
-        };
-        let selected =
-            self.notify.iter().filter(|notify| notify.state.is_none_or(|it| it == state));
-        selected.map(command).collect()
+            commands.push(command);
+        }
+        commands
     }
 
     /// The priority, given whether each tracker passes. As in keepalived, weights neither reach nor change 255.
@@ -187,10 +190,15 @@ impl Group {
         if self.priority == u8::MAX {
             return u8::MAX;
         }
-        let applied =
-            self.track.iter().zip(passing).filter(|(it, passes)| (it.weight > 0) == *passes);
-        let change: i32 = applied.map(|(it, _)| i32::from(it.weight)).sum();
-        (i32::from(self.priority) + change).clamp(1, 254) as u8
+
+        let mut priority = i32::from(self.priority);
+        for (tracker, passes) in self.track.iter().zip(passing) {
+            let applies = if tracker.weight > 0 { passes } else { !passes };
+            if applies {
+                priority += i32::from(tracker.weight);
+            }
+        }
+        priority.clamp(1, 254) as u8
     }
 
     /// The settings that contradict each other, by key.
@@ -199,6 +207,7 @@ impl Group {
         // Addresses from DNS are not known yet.
         let version =
             if self.vips.is_empty() { self.version } else { self.advertisement().version };
+
         let (unit, max) = version.interval_field();
         if !self.interval.as_millis().is_multiple_of(unit.as_millis())
             || !(unit..=unit * max).contains(&self.interval)
@@ -210,27 +219,36 @@ impl Group {
             errors
                 .push(("interval", format!("{:?} is invalid: expected {expected}", self.interval)));
         }
+
         if self.password.is_some() && version == Version::V3 {
             errors.push((
                 "password",
                 "version 3, which IPv6 requires, has no password; remove it".to_owned(),
             ));
         }
-        let addresses = self
-            .peers
-            .iter()
-            .map(|it| ("peers", it))
-            .chain(self.source.iter().map(|it| ("source", it)));
-        for (key, address) in addresses.filter(|_| !self.vips.is_empty()) {
-            if address.is_ipv4() != self.is_ipv4() || self.vips.contains(address) {
-                let family = if self.is_ipv4() { "IPv4" } else { "IPv6" };
-                errors.push((
-                    key,
-                    format!("{address} is invalid: expected a host's own {family} address"),
-                ));
+
+        if !self.vips.is_empty() {
+            for peer in &self.peers {
+                errors.extend(self.host_address_conflict("peers", peer));
+            }
+            if let Some(source) = &self.source {
+                errors.extend(self.host_address_conflict("source", source));
             }
         }
         errors
+    }
+
+    fn host_address_conflict(
+        &self,
+        key: &'static str,
+        address: &IpAddr,
+    ) -> Option<(&'static str, String)> {
+        if address.is_ipv4() == self.is_ipv4() && !self.vips.contains(address) {
+            return None;
+        }
+
+        let family = if self.is_ipv4() { "IPv4" } else { "IPv6" };
+        Some((key, format!("{address} is invalid: expected a host's own {family} address")))
     }
 }
 

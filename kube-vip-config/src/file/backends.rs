@@ -24,33 +24,21 @@ pub(super) fn read(
     let fallback = backend_port.or(port);
     let may_follow_port = balancer.proxy.last_port.is_some() && backend_port.is_none();
 
-    let (mut seen, mut found, mut has_url) = (BTreeSet::new(), Vec::new(), false);
     let keys =
         [&BACKEND_KEYS[..], &["backup", "keepClients", "healthCheck", proxy::MAX_CONNECTIONS]]
             .concat();
+    let mut seen = BTreeSet::new();
+    let mut found = Vec::new();
+    let mut has_url = false;
     for (index, (node, path)) in entry.list("backends").into_iter().enumerate() {
         let Some(section) = Section::new(node, path, &keys, entry.diagnostics) else { continue };
         has_url |= section.text("url").or_else(|| section.text(RAW_URL)).is_some();
+
         let host = host(&section, vips, balancer.is_proxied);
         let port = if section.has("port") { section.port("port") } else { fallback };
         let weight = section.number("weight", 0, MAX_WEIGHT).unwrap_or(1) as u16;
         let weight = if section.boolean("drain") == Some(true) { 0 } else { weight };
-        let options = BackendOptions {
-            backup_rank: (section.boolean("backup") == Some(true)).then_some(index),
-            has_own_check: section.has("healthCheck"),
-            check: health::read(&section, None),
-            max_connections: proxy::max_connections(&section),
-            follows_port: may_follow_port && !section.has("port"),
-            keeps_clients: section.boolean("keepClients") == Some(true),
-        };
-        for (key, is_set) in [
-            (proxy::MAX_CONNECTIONS, options.max_connections.is_some()),
-            ("keepClients", options.keeps_clients),
-        ] {
-            if is_set && !balancer.is_proxied {
-                section.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
-            }
-        }
+        let options = options(&section, index, may_follow_port, balancer.is_proxied);
 
         let Some((host, port)) = host.zip(port) else { continue };
         if !seen.insert((host.clone(), port)) {
@@ -67,6 +55,7 @@ pub(super) fn read(
             balancer.names.push(NamedBackend { name: host, port, weight, options });
         }
     }
+
     if balancer.names.len() > MAX_NAMES {
         entry.problem("backends", format!("has more than {MAX_NAMES} DNS names; use addresses"));
     }
@@ -77,16 +66,43 @@ pub(super) fn read(
     found
 }
 
+/// `index` is the backend's position in the list.
+fn options(
+    section: &Section<'_>,
+    index: usize,
+    may_follow_port: bool,
+    is_proxied: bool,
+) -> BackendOptions {
+    let options = BackendOptions {
+        backup_rank: (section.boolean("backup") == Some(true)).then_some(index),
+        has_own_check: section.has("healthCheck"),
+        check: health::read(section, None),
+        max_connections: proxy::max_connections(section),
+        follows_port: may_follow_port && !section.has("port"),
+        keeps_clients: section.boolean("keepClients") == Some(true),
+    };
+
+    for (key, is_set) in [
+        (proxy::MAX_CONNECTIONS, options.max_connections.is_some()),
+        ("keepClients", options.keeps_clients),
+    ] {
+        if is_set && !is_proxied {
+            section.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
+        }
+    }
+    options
+}
+
 /// A DNS name or an address, in canonical form.
 fn host(section: &Section<'_>, vips: &[IpAddr], is_proxied: bool) -> Option<String> {
     let text = section.required_text("address", "set the backend's IP address or DNS name")?;
     if is_dns_name(&text.value) {
         return Some(text.value.to_ascii_lowercase());
     }
+
     let ip = address(&text, section.diagnostics)?.value;
-    if let Some(why) =
-        rules::backend_address(ip, vips).filter(|_| !(is_proxied && ip.is_loopback()))
-    {
+    let is_proxied_loopback = is_proxied && ip.is_loopback();
+    if !is_proxied_loopback && let Some(why) = rules::backend_address(ip, vips) {
         section.problem("address", format!("{ip} {why}"));
         return None;
     }
@@ -95,12 +111,14 @@ fn host(section: &Section<'_>, vips: &[IpAddr], is_proxied: bool) -> Option<Stri
 
 /// A last label that starts with a digit is taken for a mistyped address (RFC 1123 §2.1).
 pub(super) fn is_dns_name(text: &str) -> bool {
-    let labels = || text.strip_suffix('.').unwrap_or(text).split('.');
-    let is_label = |it: &str| {
-        (1..=63).contains(&it.len())
-            && it.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
-    };
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let last_label = name.rsplit('.').next().unwrap_or_default();
     text.len() <= 254
-        && labels().all(is_label)
-        && labels().next_back().is_some_and(|it| it.starts_with(char::is_alphabetic))
+        && name.split('.').all(is_dns_label)
+        && last_label.starts_with(char::is_alphabetic)
+}
+
+fn is_dns_label(label: &str) -> bool {
+    (1..=63).contains(&label.len())
+        && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
 }

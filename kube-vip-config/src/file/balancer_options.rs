@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use super::proxy;
-use super::reader::Section;
+use super::reader::{Located, Section};
 use crate::config::{Algorithm, BalancerOptions, LoadBalancer, Protocol, ProxyProtocol};
 use crate::text::quote;
 
@@ -49,11 +49,17 @@ pub(super) fn read(
         ..BalancerOptions::default()
     };
 
+    reject_conflicts(entry, protocol, &options);
+    options
+}
+
+fn reject_conflicts(entry: &Section<'_>, protocol: Option<Protocol>, options: &BalancerOptions) {
     if options.affinity_group.is_some() && !entry.is("sessionAffinity", "ClientIP") {
         entry.problem("affinityGroup", "needs `sessionAffinity: ClientIP`");
     }
+
     for (key, is_set) in [
-        ("ipv6Only", is_ipv6_only),
+        ("ipv6Only", options.is_ipv6_only),
         ("affinityGroup", options.affinity_group.is_some()),
         ("algorithm", options.algorithm != Algorithm::RoundRobin),
         ("proxyProtocol", options.proxy_protocol.is_some()),
@@ -69,8 +75,9 @@ pub(super) fn read(
             entry.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
         }
     }
+
     if options.is_proxied || !options.listen.is_empty() {
-        if protocol.is_some_and(|it| it != Protocol::Tcp) {
+        if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) {
             entry.problem(
                 "type",
                 "`listen` and `forwardingMethod: proxy` need type tcp; remove them",
@@ -83,7 +90,6 @@ pub(super) fn read(
             );
         }
     }
-    options
 }
 
 pub(super) fn proxy_protocol(section: &Section<'_>) -> Option<ProxyProtocol> {
@@ -92,9 +98,13 @@ pub(super) fn proxy_protocol(section: &Section<'_>) -> Option<ProxyProtocol> {
 
 fn listen(entry: &Section<'_>, vips: &[IpAddr], is_ipv6_only: bool) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
-    for word in entry.string_list("listen").into_iter().map(|it| it.value) {
-        let all = word.eq_ignore_ascii_case("all").then_some(IpAddr::from(Ipv6Addr::UNSPECIFIED));
-        match all.or(word.parse().ok()).filter(|it| !it.is_multicast()) {
+    for Located { value: word, .. } in entry.string_list("listen") {
+        let address = if word.eq_ignore_ascii_case("all") {
+            Some(IpAddr::from(Ipv6Addr::UNSPECIFIED))
+        } else {
+            word.parse().ok()
+        };
+        match address.filter(|address| !address.is_multicast()) {
             Some(address) if vips.contains(&address) => {
                 entry.problem(
                     "listen",
@@ -108,6 +118,7 @@ fn listen(entry: &Section<'_>, vips: &[IpAddr], is_ipv6_only: bool) -> Vec<IpAdd
             ),
         }
     }
+
     addresses.sort_unstable();
     addresses.dedup();
 

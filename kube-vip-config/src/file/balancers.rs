@@ -78,34 +78,22 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
     let mut seen = Seen::default();
     let mut found = Balancers::default();
     let keys = [&KEYS[..], &balancer_options::KEYS, &proxy::KEYS, &proxy::TCP_KEYS].concat();
+
     for (node, path) in section.list("loadBalancers") {
         let Some(entry) = Section::new(node, path, &keys, section.diagnostics) else { continue };
         let protocol = match kind(&entry) {
             Kind::Http => {
-                if let Some(lb) = http::read(&entry, defaults) {
-                    seen.name(&entry, &lb.name);
-                    if lb.bind_to_vip {
-                        seen.vip_port(&entry, Protocol::Tcp, lb.port, None);
-                    } else {
-                        seen.host_port(&entry, Protocol::Tcp, lb.port, &BalancerOptions::default());
-                    }
-
-                    let options =
-                        BalancerOptions { proxy: proxy::read(&entry), ..Default::default() };
-                    if options != BalancerOptions::default() {
-                        found.options.insert(lb.name.as_str().into(), options);
-                    }
-                    found.proxied.push(lb);
-                }
+                add_http(&entry, defaults, &mut seen, &mut found);
                 continue;
             }
             Kind::Balanced(protocol) => Some(protocol),
-            Kind::Wrong => None,
+            Kind::Invalid => None,
         };
+
         let mut options = balancer_options::read(&entry, protocol, defaults.vips);
         if let Some(lb) = load_balancer(&entry, protocol, defaults, &mut options) {
-            seen.name(&entry, &lb.name);
-            seen.ports(&entry, &lb, &options);
+            seen.claim_name(&entry, &lb.name);
+            seen.claim_ports(&entry, &lb, &options);
             if options != BalancerOptions::default() {
                 found.options.insert(Arc::clone(&lb.name), options);
             }
@@ -113,6 +101,23 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
         }
     }
     found
+}
+
+fn add_http(entry: &Section<'_>, defaults: &Defaults<'_>, seen: &mut Seen, found: &mut Balancers) {
+    let Some(lb) = http::read(entry, defaults) else { return };
+
+    seen.claim_name(entry, &lb.name);
+    if lb.bind_to_vip {
+        seen.claim_vip_port(entry, Protocol::Tcp, lb.port, None);
+    } else {
+        seen.claim_host_port(entry, Protocol::Tcp, lb.port, &BalancerOptions::default());
+    }
+
+    let options = BalancerOptions { proxy: proxy::read(entry), ..Default::default() };
+    if options != BalancerOptions::default() {
+        found.options.insert(lb.name.as_str().into(), options);
+    }
+    found.proxied.push(lb);
 }
 
 /// The names and ports used so far, to detect duplicates.
@@ -134,7 +139,7 @@ enum Place {
 }
 
 impl Seen {
-    fn name(&mut self, entry: &Section<'_>, name: &str) {
+    fn claim_name(&mut self, entry: &Section<'_>, name: &str) {
         if let Some(other) = self.names.insert(name.to_owned(), entry.path.clone()) {
             let shown = quote(name);
             entry.problem(
@@ -144,7 +149,7 @@ impl Seen {
         }
     }
 
-    fn ports(&mut self, entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions) {
+    fn claim_ports(&mut self, entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions) {
         let ports = lb.port..=options.proxy.last_port.unwrap_or(lb.port);
         if options.proxy.last_port.is_some() {
             let addresses = lb.vips.as_ref().map_or(0, Vec::len).max(options.listen.len()).max(1);
@@ -159,10 +164,10 @@ impl Seen {
         let earlier_conflicts = self.conflicts;
         for port in ports {
             if lb.bind_to_vip {
-                self.vip_port(entry, lb.protocol, port, lb.vips.as_deref());
+                self.claim_vip_port(entry, lb.protocol, port, lb.vips.as_deref());
             }
             if !lb.bind_to_vip || !options.listen.is_empty() {
-                self.host_port(entry, lb.protocol, port, options);
+                self.claim_host_port(entry, lb.protocol, port, options);
             }
             if self.conflicts > earlier_conflicts {
                 break;
@@ -170,7 +175,7 @@ impl Seen {
         }
     }
 
-    fn vip_port(
+    fn claim_vip_port(
         &mut self,
         entry: &Section<'_>,
         protocol: Protocol,
@@ -183,7 +188,7 @@ impl Seen {
         }
     }
 
-    fn host_port(
+    fn claim_host_port(
         &mut self,
         entry: &Section<'_>,
         protocol: Protocol,
@@ -248,16 +253,19 @@ fn load_balancer(
     for key in ["caFile", "insecureSkipVerify"].into_iter().filter(|key| entry.has(key)) {
         entry.problem(key, "only valid for type http or under healthCheck; remove it");
     }
+
     let port = proxy::ports(entry, &mut options.proxy);
     if !entry.has("port") {
         entry.missing("port", "missing; set the port clients connect to");
     }
-    let (bind_to_vip, vips) = binding(entry, defaults, options);
+
+    let (bind_to_vip, vips) = resolve_binding(entry, defaults, options);
     let table_size = table_size(entry).unwrap_or(defaults.table_size);
     let affinity = affinity(entry);
     let bounds = Duration::from_secs(1)..=Duration::from_secs(86400);
     let affinity_timeout =
         entry.duration("sessionAffinityTimeout", bounds).unwrap_or(AFFINITY_TIMEOUT);
+
     let health_check = health::read(entry, protocol);
     // Failing open would keep the connections that `closeFailed` is meant to end.
     let all_down = if options.closes_failed && !entry.has("allDown") {
@@ -268,16 +276,19 @@ fn load_balancer(
     let no_backend = entry
         .choice("noBackend", &[("refuse", NoBackend::Refuse), ("drop", NoBackend::Drop)])
         .unwrap_or_default();
+
     let method = forwarding::method(entry);
     let forwarding = if options.is_proxied { Forwarding::Bypass } else { method };
     let nat_source = forwarding::source(entry, defaults.nat_ports);
     let backends = backends::read(entry, port, defaults.vips, options);
+
     let name = match (entry.name("name"), protocol, port) {
         (Some(name), ..) => name,
         (None, Some(protocol), Some(port)) => format!("{}-{port}", protocol.name()),
         (None, ..) => String::new(),
     };
-    let (protocol, port) = (protocol?, port?);
+    let protocol = protocol?;
+    let port = port?;
     let lb = LoadBalancer {
         name: name.into(),
         protocol,
@@ -296,24 +307,30 @@ fn load_balancer(
         nat_source,
         backends: backends.into(),
     };
-    if let Some(refusal) = rules::backend_count(&lb) {
-        entry.problem("backends", refusal);
-    }
-    keeps_ports(entry, &lb);
-    balancer_options::reject_loops(entry, &lb, options);
 
-    // The proxy connects across IP versions.
-    let is_plain = !options.is_proxied && options.listen.is_empty() || lb.backends.is_empty();
-    let notices =
-        (is_plain && options.names.is_empty()).then(|| rules::backend_notices(&lb, defaults.vips));
-    for notice in notices.into_iter().flatten() {
-        entry.diagnostics.notice(&entry.path_of("backends"), &notice);
-    }
+    validate(entry, &lb, options, defaults.vips);
     Some(lb)
 }
 
+/// Reports the problems and notices that depend on several keys.
+fn validate(entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions, vips: &[IpAddr]) {
+    if let Some(refusal) = rules::backend_count(lb) {
+        entry.problem("backends", refusal);
+    }
+    reject_sctp_port_translation(entry, lb);
+    balancer_options::reject_loops(entry, lb, options);
+
+    // The proxy connects across IP versions.
+    let is_plain = !options.is_proxied && options.listen.is_empty() || lb.backends.is_empty();
+    if is_plain && options.names.is_empty() {
+        for notice in rules::backend_notices(lb, vips) {
+            entry.diagnostics.notice(&entry.path_of("backends"), &notice);
+        }
+    }
+}
+
 /// Whether the port is on VIPs, and on which. Completes the addresses of the TCP proxy.
-fn binding(
+fn resolve_binding(
     entry: &Section<'_>,
     defaults: &Defaults<'_>,
     options: &mut BalancerOptions,
@@ -323,14 +340,16 @@ fn binding(
     if vips.is_some() && !bind_to_vip {
         entry.problem("vip", "conflicts with `bindToVip: false`; remove one of them");
     }
+
     if !bind_to_vip && options.is_proxied && options.listen.is_empty() {
         options.listen.push(Ipv6Addr::UNSPECIFIED.into());
     }
+
     let covered = Vec::from_iter(defaults.vips.iter().copied().filter(|vip| options.covers(*vip)));
     if bind_to_vip || covered.is_empty() {
         // The kernel balances either all of the host's addresses or none.
         options.is_proxied |=
-            !bind_to_vip && options.listen.first().is_some_and(|it| !it.is_unspecified());
+            !bind_to_vip && options.listen.first().is_some_and(|address| !address.is_unspecified());
         return (bind_to_vip, vips);
     }
     (true, Some(covered))
@@ -339,7 +358,7 @@ fn binding(
 enum Kind {
     Balanced(Protocol),
     Http,
-    Wrong,
+    Invalid,
 }
 
 fn kind(entry: &Section<'_>) -> Kind {
@@ -352,7 +371,7 @@ fn kind(entry: &Section<'_>) -> Kind {
         _ => {
             let shown = quote(&kind.value);
             entry.problem("type", format!("{shown} is invalid: expected tcp, udp, sctp or http"));
-            Kind::Wrong
+            Kind::Invalid
         }
     }
 }
@@ -364,26 +383,25 @@ pub(super) fn all_down(entry: &Section<'_>) -> AllDown {
 }
 
 fn affinity(entry: &Section<'_>) -> Affinity {
-    match entry.text("sessionAffinity") {
-        None => Affinity::None,
-        Some(text) => match text.value.as_str() {
-            "None" => Affinity::None,
-            "ClientIP" => Affinity::ClientIp,
-            other => {
-                let message = format!("{} is invalid: expected None or ClientIP", quote(other));
-                entry.problem("sessionAffinity", message);
-                Affinity::None
-            }
-        },
+    let Some(text) = entry.text("sessionAffinity") else { return Affinity::None };
+    match text.value.as_str() {
+        "None" => Affinity::None,
+        "ClientIP" => Affinity::ClientIp,
+        other => {
+            let message = format!("{} is invalid: expected None or ClientIP", quote(other));
+            entry.problem("sessionAffinity", message);
+            Affinity::None
+        }
     }
 }
 
 /// Rejects port translation for SCTP. Its checksum covers the ports (RFC 9260 §6.8), and eBPF cannot recompute it
 /// over a whole packet.
-fn keeps_ports(entry: &Section<'_>, lb: &LoadBalancer) {
+fn reject_sctp_port_translation(entry: &Section<'_>, lb: &LoadBalancer) {
     if lb.protocol != Protocol::Sctp {
         return;
     }
+
     for backend in lb.backends.iter().filter(|backend| backend.port != lb.port) {
         let message = format!(
             "{} is served at port {}, but clients connect to {}; SCTP ports cannot be translated, \

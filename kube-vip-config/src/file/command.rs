@@ -18,12 +18,10 @@ pub(super) fn parse(
     text: &str,
     timeout: Duration,
 ) -> Option<Command> {
-    let is_operator =
-        |word: &String| ["|", "||", "&&", ";"].contains(&&**word) || word.starts_with(">/");
     let words = shell_words::split(text).unwrap_or_default();
     let remedy = match words.split_first() {
         None => "expected a program and its arguments, with balanced quotes",
-        Some((_, arguments)) if arguments.iter().any(is_operator) => {
+        Some((_, arguments)) if arguments.iter().any(|word| is_shell_operator(word)) => {
             "no shell is used; write sh -c '…'"
         }
         Some((program, _)) if program.contains('/') && !program.starts_with('/') => {
@@ -37,6 +35,11 @@ pub(super) fn parse(
             });
         }
     };
+
     section.problem(key, format!("{} is invalid: {remedy}", quote(text)));
     None
+}
+
+fn is_shell_operator(word: &str) -> bool {
+    ["|", "||", "&&", ";"].contains(&word) || word.starts_with(">/")
 }

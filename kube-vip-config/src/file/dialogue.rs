@@ -11,13 +11,23 @@ const STEP_KEYS: [&str; 5] = ["send", "sendHex", "expect", "expectRegex", "rejec
 
 /// Reads `steps`, or else the section itself as the only step.
 pub(super) fn read(section: &Section<'_>) -> Vec<Step> {
-    let steps = section.sections("steps", &STEP_KEYS, MAX_STEPS);
-    if let Some(key) = STEP_KEYS.iter().find(|key| section.has(key) && !steps.is_empty()) {
+    let listed = section.sections("steps", &STEP_KEYS, MAX_STEPS);
+    if !listed.is_empty()
+        && let Some(key) = STEP_KEYS.iter().find(|key| section.has(key))
+    {
         section.problem(key, "conflicts with `steps`; move it there");
     }
-    let step =
-        |it| send_payload(it).map(Step::Send).into_iter().chain(pattern(it).map(Step::Expect));
-    steps.iter().chain([section]).flat_map(step).collect()
+
+    let mut steps = Vec::new();
+    for step in listed.iter().chain([section]) {
+        if let Some(payload) = send_payload(step) {
+            steps.push(Step::Send(payload));
+        }
+        if let Some(pattern) = pattern(step) {
+            steps.push(Step::Expect(pattern));
+        }
+    }
+    steps
 }
 
 /// The only one of `keys` that is set, and its text.
@@ -68,24 +78,32 @@ fn expect(regex: &str) -> Step {
 }
 
 /// Commands are RESP arrays, in which a password can hold any byte.
+fn redis_command(words: &[&str]) -> Step {
+    let items: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+    Step::Send(format!("*{}\r\n{items}", words.len()).into_bytes())
+}
+
 pub(super) fn redis(section: &Section<'_>) -> Vec<Step> {
-    let send = |words: &[&str]| {
-        let items =
-            Vec::from_iter(words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())));
-        Step::Send(format!("*{}\r\n{}", words.len(), items.concat()).into_bytes())
-    };
     let mut steps = Vec::new();
     if let Some((_, password)) = one_of(section, &["password"]) {
-        let user = section.text("user").map(|it| it.value);
-        let words = ["AUTH"].into_iter().chain(user.as_deref()).chain([&*password]);
-        steps.extend([send(&Vec::from_iter(words)), expect(r"^\+OK")]);
+        let auth = match section.text("user") {
+            Some(user) => redis_command(&["AUTH", &user.value, &password]),
+            None => redis_command(&["AUTH", &password]),
+        };
+        steps.extend([auth, expect(r"^\+OK")]);
     }
-    steps.extend([send(&["PING"]), expect(r"\+PONG")]);
+
+    steps.extend([redis_command(&["PING"]), expect(r"\+PONG")]);
+
     if let Some(role) =
         section.choice("role", &[("master", "role:master"), ("replica", "role:slave")])
     {
         // Once the server has closed the connection, another role fails without a timeout.
-        steps.extend([send(&["INFO", "replication"]), send(&["QUIT"]), expect(role)]);
+        steps.extend([
+            redis_command(&["INFO", "replication"]),
+            redis_command(&["QUIT"]),
+            expect(role),
+        ]);
     }
     steps
 }

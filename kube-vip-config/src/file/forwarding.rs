@@ -13,9 +13,10 @@ pub(super) fn method(entry: &Section<'_>) -> Forwarding {
     if word == "proxy" {
         return Forwarding::Bypass;
     }
-    if let Some((_, way)) = Forwarding::ALL.iter().find(|(known, _)| *known == word) {
-        return *way;
+    if let Some((_, method)) = Forwarding::ALL.iter().find(|(known, _)| *known == word) {
+        return *method;
     }
+
     let words = Forwarding::ALL.map(|(word, _)| word).join(", ");
     let shown = quote(&text.value);
     entry
@@ -23,12 +24,12 @@ pub(super) fn method(entry: &Section<'_>) -> Forwarding {
     Forwarding::Auto
 }
 
-/// Parses `natSource`; `ports` is whether `natPorts` is set.
-pub(super) fn source(entry: &Section<'_>, ports: bool) -> NatSource {
+/// Parses `natSource`.
+pub(super) fn source(entry: &Section<'_>, has_nat_ports: bool) -> NatSource {
     let Some(text) = entry.text("natSource") else { return NatSource::Vip };
     match text.value.to_ascii_lowercase().as_str() {
         "vip" => return NatSource::Vip,
-        "node" if ports => return NatSource::Node,
+        "node" if has_nat_ports => return NatSource::Node,
         "node" => {
             let message = "`node` requires a range of unused host ports for \
                            NAT; set it at the top level, e.g. `natPorts: 28000-31999`";
@@ -44,7 +45,11 @@ pub(super) fn source(entry: &Section<'_>, ports: bool) -> NatSource {
 
 /// Parses `natPorts`.
 pub(super) fn ports(section: &Section<'_>) -> Option<PortRange> {
-    let text = section.text("natPorts").filter(|_| !section.is("natPorts", "auto"))?;
+    let text = section.text("natPorts")?;
+    if section.is("natPorts", "auto") {
+        return None;
+    }
+
     let range = text.value.split_once('-').and_then(|(first, last)| {
         Some(PortRange { first: first.trim().parse().ok()?, last: last.trim().parse().ok()? })
     });
@@ -64,6 +69,7 @@ pub(super) fn ports(section: &Section<'_>) -> Option<PortRange> {
 pub(super) fn mss_clamp(section: &Section<'_>) -> MssClamp {
     /// From the default MSS (RFC 9293 §3.7.1) to the largest that fits an IPv4 packet.
     const SIZES: std::ops::RangeInclusive<u16> = 536..=65_495;
+
     let Some(text) = section.text("mssClamp") else { return MssClamp::Off };
     match (text.value.as_str(), text.value.parse()) {
         ("off" | "false", _) => MssClamp::Off,

@@ -78,17 +78,16 @@ pub(super) fn read(entry: &Section<'_>, protocol: Option<Protocol>) -> Option<He
 
 /// Parses the [`KEYS`] of a section.
 pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
-    let kind = match section.is_blank("type") {
-        true => "tcp",
-        false => section.choice("type", &TYPES.map(|it| (it, it))).filter(|it| *it != "none")?,
+    let kind = if section.is_blank("type") {
+        "tcp"
+    } else {
+        section.choice("type", &TYPES.map(|name| (name, name)))?
     };
-    for (keys, types) in TYPE_KEYS.iter().filter(|(_, types)| !types.contains(&kind)) {
-        for key in keys.iter().filter(|key| section.has(key)) {
-            let types = if types.len() > 2 { types.join(", ") } else { types.join(" and ") };
-            section
-                .problem(key, format!("only valid for type {types}; remove it or change the type"));
-        }
+    if kind == "none" {
+        return None;
     }
+    reject_keys_of_other_types(section, kind);
+
     let period = section.duration("period", CHECK_PERIODS).unwrap_or(HealthCheck::TCP.period);
     let timeout = section.duration("timeout", Duration::from_millis(10)..=*CHECK_PERIODS.end());
     let timeout = timeout.unwrap_or(HealthCheck::TCP.timeout.min(period));
@@ -108,6 +107,7 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
         test,
         is_http_1_0: section.choice("httpVersion", &HTTP_VERSIONS) == Some(true),
     };
+
     Some(HealthCheck {
         probe,
         port: section.port("port"),
@@ -118,6 +118,16 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
         held: false,
         options: (options != CheckOptions::default()).then(|| options.into()),
     })
+}
+
+fn reject_keys_of_other_types(section: &Section<'_>, kind: &str) {
+    for (keys, types) in TYPE_KEYS.iter().filter(|(_, types)| !types.contains(&kind)) {
+        for key in keys.iter().filter(|key| section.has(key)) {
+            let types = if types.len() > 2 { types.join(", ") } else { types.join(" and ") };
+            section
+                .problem(key, format!("only valid for type {types}; remove it or change the type"));
+        }
+    }
 }
 
 fn uses_tls(section: &Section<'_>, kind: &str) -> bool {
@@ -150,42 +160,48 @@ fn test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option<Test> {
         }
         "redis" => Test::Dialogue(dialogue::redis(section)),
         "command" => Test::Command(command::required(section, timeout)?),
-        _ => Test::Dialogue(Some(dialogue::read(section)).filter(|steps| !steps.is_empty())?),
+        _ => {
+            let steps = dialogue::read(section);
+            if steps.is_empty() {
+                return None;
+            }
+            Test::Dialogue(steps)
+        }
     })
 }
 
 fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
-    // These values go into the request verbatim, so prevent header injection.
-    let fit = |text: &str| text.len() <= MAX_LEN && text.chars().all(|c| c.is_ascii_graphic());
     let path = section.text("path").map_or("/".to_owned(), |path| path.value);
-    if !path.starts_with('/') && path != "*" || !fit(&path) {
+    if !path.starts_with('/') && path != "*" || !is_safe_in_request(&path) {
         let message = format!(
             "{} is invalid: expected a path starting with \"/\", up to {MAX_LEN} visible ASCII characters",
             quote(&path)
         );
         section.problem("path", message);
     }
+
     let host = section.text("host").map(|host| host.value);
-    if let Some(host) = host.as_ref().filter(|host| !fit(host)) {
+    if let Some(host) = host.as_ref().filter(|host| !is_safe_in_request(host)) {
         let message = format!("{} is invalid: expected a hostname, e.g. example.com", quote(host));
         section.problem("host", message);
     }
-    let method = section.text("method").map(|it| it.value.to_uppercase()).filter(|it| it != "GET");
-    if let Some(method) = method.as_ref().filter(|method| !fit(method)) {
+
+    let method = section
+        .text("method")
+        .map(|text| text.value.to_uppercase())
+        .filter(|method| method != "GET");
+    if let Some(method) = method.as_ref().filter(|method| !is_safe_in_request(method)) {
         section.problem("method", format!("{} is invalid: expected e.g. HEAD", quote(method)));
     }
+
     let headers = section.strings("headers");
-    let is_header = |line: &String| {
-        line.split_once(':').is_some_and(|(name, value)| {
-            !name.is_empty() && fit(name) && fit(&value.replace(' ', "_"))
-        })
-    };
-    if !headers.iter().all(is_header) {
+    if !headers.iter().all(|line| is_header(line)) {
         section.problem("headers", "expected lines like \"Name: value\", in visible ASCII");
     }
+
     let listed = section.strings("status");
     let mut statuses =
-        listed.iter().flat_map(|it| it.split(',')).filter_map(|it| status(section, it));
+        listed.iter().flat_map(|list| list.split(',')).filter_map(|text| status(section, text));
     let probe = HttpProbe { path, host, status: statuses.next().unwrap_or(HEALTHY_STATUSES), tls };
     let test = HttpTest {
         method,
@@ -196,11 +212,24 @@ fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
     (Probe::Http(probe), (test != HttpTest::default()).then_some(Test::Http(test)))
 }
 
+/// Values go into the request verbatim, so this prevents header injection.
+fn is_safe_in_request(text: &str) -> bool {
+    text.len() <= MAX_LEN && text.chars().all(|c| c.is_ascii_graphic())
+}
+
+fn is_header(line: &str) -> bool {
+    let Some((name, value)) = line.split_once(':') else { return false };
+    !name.is_empty() && is_safe_in_request(name) && is_safe_in_request(&value.replace(' ', "_"))
+}
+
+fn status_code(text: &str) -> Option<u16> {
+    text.trim().parse().ok().filter(|code| (100..=599).contains(code))
+}
+
 /// Parses a status code or a range such as `200-299`.
 fn status(section: &Section<'_>, text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let number = |text: &str| text.trim().parse().ok().filter(|n| (100..=599).contains(n));
-    match (number(first), number(last)) {
+    match (status_code(first), status_code(last)) {
         (Some(first), Some(last)) if first <= last => Some((first, last)),
         _ => {
             let message = format!(
@@ -217,8 +246,9 @@ fn status(section: &Section<'_>, text: &str) -> Option<(u16, u16)> {
 /// Requires either `caFile` or `insecureSkipVerify`, so that verification is never skipped implicitly.
 pub(super) fn trust(section: &Section<'_>) -> Option<Trust> {
     let file = section.text("caFile").map(|text| PathBuf::from(text.value));
-    let anybody = section.boolean("insecureSkipVerify").unwrap_or(false);
-    let (key, message) = match (file, anybody) {
+    let skips_verification = section.boolean("insecureSkipVerify").unwrap_or(false);
+
+    let (key, message) = match (file, skips_verification) {
         (Some(file), false) if file.is_absolute() => return Some(Trust::CaFile(file)),
         (None, true) => return Some(Trust::Anybody),
         (Some(file), false) => (
@@ -235,6 +265,7 @@ pub(super) fn trust(section: &Section<'_>) -> Option<Trust> {
                 .into(),
         ),
     };
+
     section.problem(key, message);
     None
 }

@@ -35,22 +35,26 @@ pub(super) fn read(entry: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpB
     if entry.has("vip") {
         entry.problem("vip", "type http listens on all VIPs; use `bindToVip: true`");
     }
+
     let port = entry.port("port");
     if !entry.has("port") {
         entry.missing("port", "missing; set the port clients connect to");
     }
+
     let bind_to_vip = entry.boolean("bindToVip").unwrap_or(false);
     let all_down = all_down(entry);
     let health_check = health::read(entry, Some(Protocol::Tcp));
     let backends = backends(entry, defaults);
     let trust = trust(entry, backends.iter().any(|backend| backend.tls));
     let name = entry.name("name");
+
     let path = entry.path_of("backends");
     if backends.is_empty() {
         entry.diagnostics.notice(&path, "no backends configured; requests will get 503");
     } else if backends.iter().all(|backend| backend.weight == 0) {
         entry.diagnostics.notice(&path, "all backends have weight 0; requests will get 503");
     }
+
     let port = port?;
     let name = name.unwrap_or_else(|| format!("http-{port}"));
     Some(HttpBalancer { name, port, bind_to_vip, all_down, health_check, trust, backends })
@@ -88,15 +92,16 @@ fn backends(entry: &Section<'_>, defaults: &Defaults<'_>) -> Vec<HttpBackend> {
 
 fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend> {
     let remedy = "type http sends requests to a URL, like http://192.168.0.1:8080";
-    let raw = section.is_blank("url") && !section.is_blank(RAW_URL);
-    let text = section.required_text(if raw { RAW_URL } else { "url" }, remedy)?;
-    let place = section.text("address");
+    let has_only_raw_url = section.is_blank("url") && !section.is_blank(RAW_URL);
+    let text = section.required_text(if has_only_raw_url { RAW_URL } else { "url" }, remedy)?;
+    let explicit_address = section.text("address");
     let url = Url::read(&text, section.diagnostics)?;
-    let ip = match (url.ip(), place) {
+
+    let ip = match (url.ip(), explicit_address) {
         (Some(ip), None) => ip,
-        (written, Some(place)) => {
-            let ip = address(&place, section.diagnostics)?.value;
-            if written.is_some_and(|written| written != ip) {
+        (url_ip, Some(explicit_address)) => {
+            let ip = address(&explicit_address, section.diagnostics)?.value;
+            if url_ip.is_some_and(|url_ip| url_ip != ip) {
                 let message = format!("{ip} is not the address in the url; remove one of them");
                 section.problem("address", message);
                 return None;
@@ -112,10 +117,12 @@ fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend
             return None;
         }
     };
+
     if let Some(why) = rules::backend_address(ip, defaults.vips) {
         section.problem("url", format!("{ip} {why}"));
         return None;
     }
+
     let weight = section.number("weight", 0, MAX_WEIGHT).unwrap_or(1);
     let weight = if section.boolean("drain") == Some(true) { 0 } else { weight };
     Some(HttpBackend {
@@ -135,34 +142,42 @@ struct Url {
 
 impl Url {
     fn read(text: &Located<String>, diagnostics: &Diagnostics) -> Option<Self> {
-        let refuse = |why: &str| {
-            diagnostics.problem(text.line, &text.path, format!("{} {why}", quote(&text.value)));
-            None
-        };
-        let remedy = "is invalid: expected a URL, e.g. http://192.168.0.1:8080";
-        let Ok(uri) = text.value.parse::<Uri>() else { return refuse(remedy) };
-        let parts = uri.into_parts();
+        match Self::parse(&text.value) {
+            Ok(url) => Some(url),
+            Err(why) => {
+                diagnostics.problem(text.line, &text.path, format!("{} {why}", quote(&text.value)));
+                None
+            }
+        }
+    }
+
+    /// The error continues a sentence that starts with the URL.
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        const INVALID: &str = "is invalid: expected a URL, e.g. http://192.168.0.1:8080";
+
+        let parts = text.parse::<Uri>().map_err(|_| INVALID)?.into_parts();
         let tls = match parts.scheme.as_ref().map(Scheme::as_str) {
             Some("http") => false,
             Some("https") => true,
-            _ => return refuse(remedy),
+            _ => return Err(INVALID),
         };
-        let Some(authority) = parts.authority.filter(|it| !it.host().is_empty()) else {
-            return refuse(remedy);
-        };
+
+        let authority =
+            parts.authority.filter(|authority| !authority.host().is_empty()).ok_or(INVALID)?;
         if authority.as_str().contains('@') {
-            return refuse("contains credentials, which are not supported; remove them");
+            return Err("contains credentials, which are not supported; remove them");
         }
-        let written = authority.as_str().len() > authority.host().len();
-        if written && authority.port_u16().is_none_or(|port| port == 0) {
-            return refuse("has an invalid port: expected 1 to 65535");
+        let has_port = authority.as_str().len() > authority.host().len();
+        if has_port && authority.port_u16().is_none_or(|port| port == 0) {
+            return Err("has an invalid port: expected 1 to 65535");
         }
+
         let path = parts.path_and_query;
         if path.as_ref().is_some_and(|path| path.query().is_some()) {
-            return refuse("has a query string, which is not supported; remove it");
+            return Err("has a query string, which is not supported; remove it");
         }
         let prefix = path.map_or(String::new(), |path| path.path().trim_end_matches('/').into());
-        Some(Self { tls, authority, prefix })
+        Ok(Self { tls, authority, prefix })
     }
 
     fn ip(&self) -> Option<IpAddr> {

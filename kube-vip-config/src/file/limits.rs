@@ -11,42 +11,66 @@ const MAX_BACKENDS: u32 = 1 << 22;
 
 /// Reads `limits`.
 pub(super) fn read(section: &Section<'_>, needs: &RequiredEntries) -> Limits {
-    let written = section
-        .get("limits")
-        .and_then(|node| Section::new(node, section.path_of("limits"), &KEYS, section.diagnostics));
-    let defaults = Limits::default();
-    let number = |key, default, most| match &written {
-        Some(limits) => (limits.number(key, 1, most), default),
-        None => (None, default),
-    };
-    let frontends = number("frontends", defaults.frontends, MAX_FRONTENDS);
-    let backends = number("backends", defaults.backends, MAX_BACKENDS);
-    let flows = number("flows", defaults.flows, 1 << 24);
-    let half_open = number("halfOpen", defaults.half_open, 1 << 24);
-    let nat = number("nat", defaults.nat, 1 << 23);
-    let all =
-        [("frontends", needs.frontends, MAX_FRONTENDS), ("backends", needs.backends, MAX_BACKENDS)];
-    for (what, needed, most) in all.into_iter().filter(|(_, needed, most)| *needed > *most as usize)
+    let configured = Configured::read(section).unwrap_or_default();
+
+    for (what, needed, max) in
+        [("frontends", needs.frontends, MAX_FRONTENDS), ("backends", needs.backends, MAX_BACKENDS)]
     {
-        let message =
-            format!("too many {what}: {needed}, counted once per address (maximum {most})");
-        section.problem("loadBalancers", message);
-    }
-    let raise = |key: &str, (written, default): (Option<u32>, u32), needed: usize| {
-        let limit = written.unwrap_or(default).max(capacity_for(needed));
-        if written.is_some_and(|written| written < limit) {
-            let message = format!("raised to {limit}, to fit twice the configured entries");
-            section.diagnostics.notice(&format!("limits.{key}"), &message);
+        if needed > max as usize {
+            let message =
+                format!("too many {what}: {needed}, counted once per address (maximum {max})");
+            section.problem("loadBalancers", message);
         }
-        limit
-    };
-    Limits {
-        frontends: raise("frontends", frontends, needs.frontends),
-        backends: raise("backends", backends, needs.backends),
-        flows: flows.0.unwrap_or(flows.1),
-        half_open: half_open.0.unwrap_or(half_open.1),
-        nat: nat.0.unwrap_or(nat.1),
-        ipv6: defaults.ipv6,
-        grows: flows.0.or(half_open.0).or(nat.0).is_none(),
     }
+
+    let defaults = Limits::default();
+    let Configured { frontends, backends, flows, half_open, nat } = configured;
+    Limits {
+        frontends: raise(section, "frontends", frontends, defaults.frontends, needs.frontends),
+        backends: raise(section, "backends", backends, defaults.backends, needs.backends),
+        flows: flows.unwrap_or(defaults.flows),
+        half_open: half_open.unwrap_or(defaults.half_open),
+        nat: nat.unwrap_or(defaults.nat),
+        ipv6: defaults.ipv6,
+        grows: flows.is_none() && half_open.is_none() && nat.is_none(),
+    }
+}
+
+/// The limits that the file sets.
+#[derive(Default)]
+struct Configured {
+    frontends: Option<u32>,
+    backends: Option<u32>,
+    flows: Option<u32>,
+    half_open: Option<u32>,
+    nat: Option<u32>,
+}
+
+impl Configured {
+    fn read(top: &Section<'_>) -> Option<Self> {
+        let limits = top.child("limits", &KEYS)?;
+        Some(Self {
+            frontends: limits.number("frontends", 1, MAX_FRONTENDS),
+            backends: limits.number("backends", 1, MAX_BACKENDS),
+            flows: limits.number("flows", 1, 1 << 24),
+            half_open: limits.number("halfOpen", 1, 1 << 24),
+            nat: limits.number("nat", 1, 1 << 23),
+        })
+    }
+}
+
+/// Raises a limit to fit the needed entries, with a notice if the file sets a lower one.
+fn raise(
+    top: &Section<'_>,
+    key: &str,
+    configured: Option<u32>,
+    default: u32,
+    needed: usize,
+) -> u32 {
+    let limit = configured.unwrap_or(default).max(capacity_for(needed));
+    if configured.is_some_and(|configured| configured < limit) {
+        let message = format!("raised to {limit}, to fit twice the configured entries");
+        top.diagnostics.notice(&format!("limits.{key}"), &message);
+    }
+    limit
 }

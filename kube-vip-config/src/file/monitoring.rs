@@ -26,6 +26,7 @@ pub(super) fn health_check_port(
     prometheus: Option<SocketAddr>,
 ) -> Option<u16> {
     let port = section.number("healthCheckPort", 0, u16::MAX.into()).filter(|port| *port > 0)?;
+
     if port < MIN_HEALTH_PORT {
         section.problem(
             "healthCheckPort",
@@ -37,6 +38,7 @@ pub(super) fn health_check_port(
                        remove it";
         section.problem("healthCheckPort", message);
     }
+
     u16::try_from(port).ok()
 }
 

@@ -43,18 +43,40 @@ struct Override {
     text: String,
 }
 
+impl Override {
+    fn trimmed_text(&self) -> Value {
+        Value::Text(self.text.trim().to_owned())
+    }
+
+    /// An error that the merged tree would not show.
+    fn error(&self, single_node: bool) -> Option<String> {
+        match self.key {
+            Key::NoVip => match words::boolean(&self.text) {
+                None => Some(format!("{} is invalid: expected true or false", quote(&self.text))),
+                Some(true) if !single_node => {
+                    Some("requires --singleNode; multiple hosts need a VIP".to_owned())
+                }
+                Some(_) => None,
+            },
+            Key::LocalPeer | Key::RemotePeers => {
+                peer_list_error(&self.text, self.key == Key::LocalPeer)
+            }
+            _ => None,
+        }
+    }
+}
+
 /// The flags and variables that override the file; later ones win.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overrides {
-    words: Vec<Override>,
+    items: Vec<Override>,
 }
 
 impl Overrides {
     /// Adds an override, unless its value is empty.
     pub fn add(&mut self, name: &str, key: Key, text: &str) {
         if !text.is_empty() {
-            let (name, text) = (name.to_owned(), text.to_owned());
-            self.words.push(Override { name, key, text });
+            self.items.push(Override { name: name.to_owned(), key, text: text.to_owned() });
         }
     }
 
@@ -62,8 +84,11 @@ impl Overrides {
     pub fn add_variables(&mut self, get: impl Fn(&str) -> Option<String>) {
         for (name, key) in VARIABLES {
             // As in Go kube-vip, `vip_address` takes precedence over `address`.
-            let hidden = name == "address" && get("vip_address").is_some_and(|it| !it.is_empty());
-            if let Some(text) = get(name).filter(|_| !hidden) {
+            let is_hidden =
+                name == "address" && get("vip_address").is_some_and(|vip| !vip.is_empty());
+            if let Some(text) = get(name)
+                && !is_hidden
+            {
                 self.add(name, key, &text);
             }
         }
@@ -71,46 +96,46 @@ impl Overrides {
 
     /// Whether no override supplies a configuration value.
     pub fn is_empty(&self) -> bool {
-        self.words.iter().all(|word| matches!(word.key, Key::Nothing(_) | Key::NoVip))
+        self.items.iter().all(|item| matches!(item.key, Key::Nothing(_) | Key::NoVip))
     }
 
     /// Applies the overrides to the YAML tree.
     pub(super) fn apply_to(&self, root: &mut Node) {
         let Value::Map(top) = &mut root.value else { return };
+
         // Variables come after flags, and so take precedence.
-        for (word, line) in self.words.iter().zip(FIRST_SYNTHETIC_LINE..) {
-            let text = || Value::Text(word.text.trim().to_owned());
-            match word.key {
-                Key::Text(key) => set(top, key, line, text()),
+        for (item, line) in self.items.iter().zip(FIRST_SYNTHETIC_LINE..) {
+            match item.key {
+                Key::Text(key) => set(top, key, line, item.trimmed_text()),
                 Key::Vip(key) => {
-                    top.retain(|entry| !entry.is("vip") && !entry.is("address"));
-                    set(top, key, line, text());
+                    remove_vips(top);
+                    set(top, key, line, item.trimmed_text());
                 }
-                Key::Flag(key) => set(top, key, line, boolean(&word.text)),
+                Key::Flag(key) => set(top, key, line, boolean(&item.text)),
                 Key::LocalPeer => {
-                    if let Some(peer) = peers(&word.text, line).into_iter().next() {
+                    if let Some(peer) = peers(&item.text, line).into_iter().next() {
                         set(top, "localPeer", line, peer);
                     }
                 }
                 Key::RemotePeers => {
-                    let list = peers(&word.text, line).into_iter();
+                    let list = peers(&item.text, line).into_iter();
                     let list = list.map(|value| Node { line, value }).collect();
                     set(top, "remotePeers", line, Value::List(list));
                 }
                 Key::Backends => {
-                    let list =
-                        words::list(&word.text).map(|it| Node { line, value: backend(it, line) });
+                    let list = words::list(&item.text)
+                        .map(|word| Node { line, value: backend(word, line) });
                     set_balancer(top, "backends", line, Value::List(list.collect()));
                 }
                 Key::Balancer(key) if has_balancer(top) || self.has_backends() => {
-                    set_balancer(top, key, line, text());
+                    set_balancer(top, key, line, item.trimmed_text());
                 }
                 Key::BalancerFlag(key) if has_balancer(top) || self.has_backends() => {
-                    set_balancer(top, key, line, boolean(&word.text));
+                    set_balancer(top, key, line, boolean(&item.text));
                 }
                 Key::NoVip => {
-                    if boolean(&word.text).is_true() {
-                        top.retain(|entry| !entry.is("vip") && !entry.is("address"));
+                    if words::boolean(&item.text) == Some(true) {
+                        remove_vips(top);
                     }
                 }
                 Key::Balancer(_) | Key::BalancerFlag(_) | Key::Nothing(_) => {}
@@ -120,47 +145,33 @@ impl Overrides {
 
     /// A notice for each ignored override.
     pub(super) fn notices(&self, root: &Node) -> Vec<String> {
-        let balancers = match &root.value {
-            Value::Map(top) => has_balancer(top),
-            _ => false,
-        };
-        let why = |word: &Override| match word.key {
-            Key::Nothing(why) => Some(why),
-            Key::Balancer(_) | Key::BalancerFlag(_) if !balancers => {
-                Some("ignored without a load balancer; also set its backends")
-            }
-            _ => None,
-        };
-        let line = |word: &Override| why(word).map(|why| format!("{}: {why}", word.name));
-        self.words.iter().filter_map(line).collect()
+        let has_balancer = matches!(&root.value, Value::Map(top) if has_balancer(top));
+
+        let mut notices = Vec::new();
+        for item in &self.items {
+            let why = match item.key {
+                Key::Nothing(why) => why,
+                Key::Balancer(_) | Key::BalancerFlag(_) if !has_balancer => {
+                    "ignored without a load balancer; also set its backends"
+                }
+                _ => continue,
+            };
+            notices.push(format!("{}: {why}", item.name));
+        }
+        notices
     }
 
     /// Errors in overrides that cannot be detected from the merged tree.
     pub(super) fn problems(&self, single_node: bool) -> Vec<Problem> {
         let mut problems = Vec::new();
-        for word in &self.words {
-            let problem = |message: &str| Problem {
-                origin: Some(word.name.clone()),
-                line: None,
-                path: String::new(),
-                message: message.to_owned(),
-            };
-            match word.key {
-                Key::NoVip if !matches!(boolean(&word.text), Value::Bool(_)) => {
-                    problems.push(problem(&format!(
-                        "{} is invalid: expected true or false",
-                        quote(&word.text)
-                    )));
-                }
-                Key::NoVip if boolean(&word.text).is_true() && !single_node => {
-                    let message = "requires --singleNode; multiple hosts need a VIP";
-                    problems.push(problem(message));
-                }
-                Key::LocalPeer | Key::RemotePeers => {
-                    let message = peer_list_error(&word.text, word.key == Key::LocalPeer);
-                    problems.extend(message.as_deref().map(problem));
-                }
-                _ => {}
+        for item in &self.items {
+            if let Some(message) = item.error(single_node) {
+                problems.push(Problem {
+                    origin: Some(item.name.clone()),
+                    line: None,
+                    path: String::new(),
+                    message,
+                });
             }
         }
         problems
@@ -169,16 +180,16 @@ impl Overrides {
     /// Replaces a synthetic line number with the name of its flag or variable.
     pub(super) fn name(&self, mut problem: Problem) -> Problem {
         let index = problem.line.and_then(|line| line.checked_sub(FIRST_SYNTHETIC_LINE));
-        let word = index.and_then(|index| self.words.get(usize::try_from(index).ok()?));
-        if let Some(word) = word {
-            problem.origin = Some(word.name.clone());
+        let item = index.and_then(|index| self.items.get(usize::try_from(index).ok()?));
+        if let Some(item) = item {
+            problem.origin = Some(item.name.clone());
             problem.line = None;
         }
         problem
     }
 
     fn has_backends(&self) -> bool {
-        self.words.iter().any(|word| word.key == Key::Backends)
+        self.items.iter().any(|item| item.key == Key::Backends)
     }
 }
 
@@ -223,10 +234,8 @@ const VARIABLES: [(&str, Key); 34] = [
     ("vip_loglevel", Key::Nothing("has no effect; use --log-level or RUST_LOG")),
 ];
 
-impl Value {
-    fn is_true(&self) -> bool {
-        matches!(self, Self::Bool(true))
-    }
+fn remove_vips(top: &mut Vec<Entry>) {
+    top.retain(|entry| !entry.is("vip") && !entry.is("address"));
 }
 
 fn set(map: &mut Vec<Entry>, key: &str, line: u64, value: Value) {
@@ -235,6 +244,10 @@ fn set(map: &mut Vec<Entry>, key: &str, line: u64, value: Value) {
         Some(old) => *old = entry,
         None => map.push(entry),
     }
+}
+
+fn set_text(map: &mut Vec<Entry>, key: &str, line: u64, text: &str) {
+    set(map, key, line, Value::Text(text.to_owned()));
 }
 
 fn has_balancer(top: &[Entry]) -> bool {
@@ -247,10 +260,11 @@ fn set_balancer(top: &mut Vec<Entry>, key: &str, line: u64, value: Value) {
     if !has_balancer(top) {
         let mut keys = Vec::new();
         // The default of Go kube-vip's flag.
-        set(&mut keys, "port", line, Value::Text("8080".to_owned()));
+        set_text(&mut keys, "port", line, "8080");
         let balancer = Node { line, value: Value::Map(keys) };
         set(top, "loadBalancers", line, Value::List(vec![balancer]));
     }
+
     let list = top.iter_mut().find(|entry| entry.is("loadBalancers"));
     if let Some(Entry { value: Node { value: Value::List(list), .. }, .. }) = list
         && let Some(Node { value: Value::Map(keys), .. }) = list.first_mut()
@@ -273,29 +287,32 @@ fn peers(text: &str, line: u64) -> Vec<Value> {
             None => found.push((id, port, vec![address])),
         }
     }
-    let value = |(id, port, addresses): (&str, Option<&str>, Vec<&str>)| {
-        let mut keys = Vec::new();
-        set(&mut keys, "id", line, Value::Text(id.to_owned()));
-        set(&mut keys, "address", line, Value::Text(addresses.join(",")));
-        if let Some(port) = port {
-            set(&mut keys, "port", line, Value::Text(port.to_owned()));
-        }
-        Value::Map(keys)
-    };
-    found.into_iter().map(value).collect()
+
+    found.into_iter().map(|(id, port, addresses)| peer(id, port, &addresses, line)).collect()
+}
+
+fn peer(id: &str, port: Option<&str>, addresses: &[&str], line: u64) -> Value {
+    let mut keys = Vec::new();
+    set_text(&mut keys, "id", line, id);
+    set_text(&mut keys, "address", line, &addresses.join(","));
+    if let Some(port) = port {
+        set_text(&mut keys, "port", line, port);
+    }
+    Value::Map(keys)
 }
 
 /// Converts a backend argument to YAML; the reader validates it.
 fn backend(word: &str, line: u64) -> Value {
     let mut keys = Vec::new();
-    let mut put = |key, text: &str| set(&mut keys, key, line, Value::Text(text.to_owned()));
     if word.contains("://") {
-        put("url", word);
+        set_text(&mut keys, "url", line, word);
     } else if let Some((address, port)) = address_and_port(word) {
-        put("address", address);
-        port.into_iter().for_each(|port| put("port", port));
+        set_text(&mut keys, "address", line, address);
+        if let Some(port) = port {
+            set_text(&mut keys, "port", line, port);
+        }
     } else {
-        put("address", word);
+        set_text(&mut keys, "address", line, word);
     }
     Value::Map(keys)
 }

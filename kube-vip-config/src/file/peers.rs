@@ -24,20 +24,8 @@ pub(super) fn read(
     host: &str,
 ) -> Option<Peers> {
     let reader = Reader { vips, single_node };
-    let local = match section.get("localPeer") {
-        Some(node) => Section::new(node, section.path_of("localPeer"), &KEYS, section.diagnostics)
-            .and_then(|local| reader.peer(&local)),
-        None if single_node || section.has("vrrp") && section.is_blank("remotePeers") => {
-            let (id, addresses, pods) = (host.to_owned(), Vec::new(), Vec::new());
-            Some(Peer { id, addresses, port: Peer::DEFAULT_PORT, pods })
-        }
-        None => {
-            let message = "missing; set this host's id and address \
-                           (or `singleNode: true` if there are no other hosts)";
-            section.missing("localPeer", message);
-            None
-        }
-    };
+    let local = reader.local_peer(section, host);
+
     let others = section.list("remotePeers");
     if single_node && !others.is_empty() {
         let message = format!(
@@ -47,6 +35,7 @@ pub(super) fn read(
         );
         section.problem("remotePeers", message);
     }
+
     let mut seen = DistinctPeers::default();
     if let Some(local) = &local {
         seen.add(local, "localPeer");
@@ -62,11 +51,9 @@ pub(super) fn read(
             complete = false;
             continue;
         };
+
         // Hosts often share one list, so skip the local entry, as Go kube-vip does.
-        let same = |local: &Peer| {
-            (&local.id, &local.addresses, local.port) == (&peer.id, &peer.addresses, peer.port)
-        };
-        if local.as_ref().is_some_and(same) {
+        if local.as_ref().is_some_and(|local| is_same_host(local, &peer)) {
             continue;
         }
         if let Some((key, refusal)) = seen.add(&peer, &entry.path) {
@@ -75,7 +62,15 @@ pub(super) fn read(
         }
         remote.push(peer);
     }
-    local.filter(|_| complete).map(|local| Peers { local, remote })
+
+    if !complete {
+        return None;
+    }
+    Some(Peers { local: local?, remote })
+}
+
+fn is_same_host(one: &Peer, other: &Peer) -> bool {
+    one.id == other.id && one.addresses == other.addresses && one.port == other.port
 }
 
 struct Reader<'a> {
@@ -84,6 +79,27 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    fn local_peer(&self, top: &Section<'_>, host: &str) -> Option<Peer> {
+        if top.has("localPeer") {
+            return self.peer(&top.child("localPeer", &KEYS)?);
+        }
+
+        let needs_no_address = self.single_node || top.has("vrrp") && top.is_blank("remotePeers");
+        if needs_no_address {
+            return Some(Peer {
+                id: host.to_owned(),
+                addresses: Vec::new(),
+                port: Peer::DEFAULT_PORT,
+                pods: Vec::new(),
+            });
+        }
+
+        let message = "missing; set this host's id and address \
+                       (or `singleNode: true` if there are no other hosts)";
+        top.missing("localPeer", message);
+        None
+    }
+
     fn peer(&self, entry: &Section<'_>) -> Option<Peer> {
         let id = id(entry);
         let addresses = self.addresses(entry);
@@ -107,7 +123,9 @@ impl Reader<'_> {
                 Ok(net) if self.vips.iter().any(|vip| net.contains(vip)) => {
                     "must not contain a VIP".to_owned()
                 }
-                Ok(net) if pods.iter().any(|p| p.addr().is_ipv4() == net.addr().is_ipv4()) => {
+                Ok(net)
+                    if pods.iter().any(|other| other.addr().is_ipv4() == net.addr().is_ipv4()) =>
+                {
                     "exceeds the limit of one Pod CIDR per IP family".to_owned()
                 }
                 Ok(net) => {
@@ -125,9 +143,11 @@ impl Reader<'_> {
             entry.missing("address", "missing; set the host's own IP address");
             return None;
         }
+
         let words = entry.string_list("address");
         let found: Vec<Located<IpAddr>> =
             words.iter().filter_map(|word| address(word, entry.diagnostics)).collect();
+
         let mut addresses = Vec::new();
         for address in &found {
             let ip = address.value;

@@ -73,8 +73,7 @@ pub(super) fn max_connections(section: &Section<'_>) -> Option<u32> {
 }
 
 fn timeouts(entry: &Section<'_>) -> Option<Timeouts> {
-    let node = entry.get("timeouts")?;
-    let section = Section::new(node, entry.path_of("timeouts"), &TIMEOUT_KEYS, entry.diagnostics)?;
+    let section = entry.child("timeouts", &TIMEOUT_KEYS)?;
 
     Some(Timeouts {
         connect: section.duration("connect", TIMEOUTS),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -37,15 +38,16 @@ pub(super) struct ParsedElection {
 impl ParsedElection {
     /// Builds the VIP records, with their ownership.
     pub(super) fn vips(&self, addresses: &[IpAddr]) -> Vips {
-        let owner = |address| match self.preferences.get(address) {
+        addresses.iter().map(|address| (*address, self.vip(address))).collect()
+    }
+
+    fn vip(&self, address: &IpAddr) -> Vip {
+        let interface = self.interfaces.get(address).cloned().map(VipInterface::Named);
+        let owner = match self.preferences.get(address) {
             Some(prefer) => Owner::Hosts { prefer: prefer.clone() },
             None => Owner::by(&self.election),
         };
-        let interface = |address| self.interfaces.get(address).cloned().map(VipInterface::Named);
-        addresses
-            .iter()
-            .map(|it| (*it, Vip { interface: interface(it), ..Vip::new(owner(it)) }))
-            .collect()
+        Vip { interface, ..Vip::new(owner) }
     }
 }
 
@@ -57,60 +59,55 @@ pub(super) fn read(
     vips: &[IpAddr],
 ) -> ParsedElection {
     let alone = single_node || peers.is_some_and(|peers| peers.remote.is_empty());
-    let way = section.text("election");
-    let is_vrrp = way.as_ref().map(|it| it.value == "vrrp");
-    if section.has("vrrp") || is_vrrp == Some(true) {
-        let conflicts = [
-            ("election", is_vrrp == Some(false)),
+    let method = section.text("election");
+    let method = method.as_ref().map(|text| text.value.as_str());
+
+    if section.has("vrrp") || method == Some("vrrp") {
+        for (key, conflicts) in [
+            ("election", method.is_some_and(|method| method != "vrrp")),
             ("singleNode", single_node),
             ("quorum", section.has("quorum")),
-        ];
-        for (key, _) in conflicts.iter().filter(|(_, conflicts)| *conflicts) {
-            section.problem(key, "conflicts with `vrrp`; remove one of them");
+        ] {
+            if conflicts {
+                section.problem(key, "conflicts with `vrrp`; remove one of them");
+            }
         }
         return by_vrrp(section, vips);
     }
+
     let (quorum, preferences) = quorum(section, peers, vips);
-    if quorum.witness && (alone || way.as_ref().is_some_and(|it| it.value == "file")) {
+    if quorum.witness && (alone || method == Some("file")) {
         section.problem("quorum", "a witness needs `remotePeers` and `election: quorum`");
     }
-    let many = peers.map_or(1, |peers| peers.remote.len() + 1);
-    let by_quorum = ParsedElection {
-        election: Election::Quorum(Box::new(quorum)),
-        preferences,
-        ..ParsedElection::default()
-    };
-    let agreed = || {
-        if let Some(warning) = even_number(many) {
-            section.diagnostics.notice("remotePeers", &warning);
-        }
-        by_quorum
-    };
-    match way.as_ref().map(|text| text.value.as_str()) {
-        None if !alone => agreed(),
-        None | Some("file") => {
-            for key in ["secret", "secretFile", "insecurePeers", "quorum"] {
-                if section.has(key) && !section.is_blank(key) {
-                    let why = match way {
-                        Some(_) => "has no effect with `election: file`",
-                        None => "has no effect without other hosts",
-                    };
-                    section.diagnostics.notice(key, why);
-                }
+
+    match method {
+        None | Some("quorum") if !alone => {
+            let host_count = peers.map_or(1, |peers| peers.remote.len() + 1);
+            if let Some(warning) = even_number(host_count) {
+                section.diagnostics.notice("remotePeers", &warning);
             }
-            ParsedElection::default()
+            let election = Election::Quorum(Box::new(quorum));
+            return ParsedElection { election, preferences, ..ParsedElection::default() };
         }
-        Some("quorum") if alone => {
-            let message = "quorum requires peers: list them under remotePeers, or remove this \
-                           key";
+        None => report_unused_keys(section, "has no effect without other hosts"),
+        Some("file") => report_unused_keys(section, "has no effect with `election: file`"),
+        Some("quorum") => {
+            let message = "quorum requires peers: list them under remotePeers, or remove this key";
             section.problem("election", message);
-            ParsedElection::default()
         }
-        Some("quorum") => agreed(),
         Some(other) => {
             let message = format!("{} is invalid: expected quorum, vrrp or file", quote(other));
             section.problem("election", message);
-            ParsedElection::default()
+        }
+    }
+    ParsedElection::default()
+}
+
+/// Adds a notice for each key that is set although there is no quorum.
+fn report_unused_keys(section: &Section<'_>, why: &str) {
+    for key in ["secret", "secretFile", "insecurePeers", "quorum"] {
+        if !section.is_blank(key) {
+            section.diagnostics.notice(key, why);
         }
     }
 }
@@ -118,7 +115,7 @@ pub(super) fn read(
 fn by_vrrp(section: &Section<'_>, vips: &[IpAddr]) -> ParsedElection {
     let (groups, interfaces) = vrrp::read(section, vips);
     let (groups, group_options) = groups.into_iter().unzip();
-    let secret = Some(secret(section)).filter(|it| *it != SecretSource::Environment);
+    let secret = Some(secret(section)).filter(|source| *source != SecretSource::Environment);
     let election = Election::Vrrp(Box::new(Vrrp { groups, secret, discovered: false }));
     ParsedElection { election, interfaces, group_options, ..ParsedElection::default() }
 }
@@ -128,86 +125,96 @@ fn quorum(
     peers: Option<&Peers>,
     vips: &[IpAddr],
 ) -> (Quorum, BTreeMap<IpAddr, Vec<String>>) {
-    let timing = Timing::default();
-    let written = section
-        .get("quorum")
-        .and_then(|node| Section::new(node, section.path_of("quorum"), &KEYS, section.diagnostics));
+    let quorum_section = section.child("quorum", &KEYS);
     let mut quorum = Quorum {
         secret: secret(section),
         state_dir: PathBuf::from(STATE_DIR),
         weight: 1,
-        timing,
+        timing: Timing::default(),
         discovered: false,
         witness: false,
     };
-    let Some(written) = written else { return (quorum, BTreeMap::new()) };
-    let bounds = Duration::from_millis(1)..=Duration::from_secs(60);
-    let time = |key, usual| written.duration(key, bounds.clone()).unwrap_or(usual);
-    quorum.timing = Timing {
-        heartbeat: time("heartbeat", timing.heartbeat),
-        lease: time("lease", timing.lease),
-        dead_after: time("deadAfter", timing.dead_after),
-        election: time("election", timing.election),
-    };
-    if let Err(error) = quorum.timing.checked() {
-        written.problem(error.setting, format!("{:?} {}", error.value, error.problem));
-    }
-    quorum.witness = written.boolean("witness").unwrap_or(false);
-    quorum.weight = written.number("weight", 0, 1000).unwrap_or(1);
-    if let Some(path) = path(&written, "stateDir") {
+    let Some(section) = quorum_section else { return (quorum, BTreeMap::new()) };
+
+    quorum.timing = timing(&section);
+    quorum.witness = section.boolean("witness").unwrap_or(false);
+    quorum.weight = section.number("weight", 0, 1000).unwrap_or(1);
+    if let Some(path) = path(&section, "stateDir") {
         quorum.state_dir = path;
     }
-    let preferences = preferences(&written, peers, vips);
-    (quorum, preferences)
+
+    (quorum, preferences(&section, peers, vips))
+}
+
+fn timing(section: &Section<'_>) -> Timing {
+    const BOUNDS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
+
+    let default = Timing::default();
+    let timing = Timing {
+        heartbeat: section.duration("heartbeat", BOUNDS).unwrap_or(default.heartbeat),
+        lease: section.duration("lease", BOUNDS).unwrap_or(default.lease),
+        dead_after: section.duration("deadAfter", BOUNDS).unwrap_or(default.dead_after),
+        election: section.duration("election", BOUNDS).unwrap_or(default.election),
+    };
+
+    if let Err(error) = timing.checked() {
+        section.problem(error.setting, format!("{:?} {}", error.value, error.problem));
+    }
+    timing
 }
 
 /// Parses `prefer`: one list of host ids, or a list per VIP.
 fn preferences(
-    written: &Section<'_>,
+    quorum: &Section<'_>,
     peers: Option<&Peers>,
     vips: &[IpAddr],
 ) -> BTreeMap<IpAddr, Vec<String>> {
     let mut found = BTreeMap::new();
-    let Some(node) = written.get("prefer") else { return found };
-    let ids = |section: &Section<'_>, key: &str| -> Vec<String> {
-        let words = section.string_list(key);
-        for Located { value, path, .. } in &words {
-            let known = peers.is_none_or(|peers| {
-                peers.remote.iter().chain([&peers.local]).any(|peer| peer.id == *value)
-            });
-            // Not an error, because the host may join later.
-            if !known {
-                let shown = quote(value);
-                section.diagnostics.notice(path, &format!("{shown} is not a configured peer"));
-            }
-        }
-        words.into_iter().map(|word| word.value).collect()
-    };
+    let Some(node) = quorum.get("prefer") else { return found };
     let Value::Map(entries) = &node.value else {
-        let ids = ids(written, "prefer");
+        let ids = host_ids(quorum, "prefer", peers);
         return vips.iter().map(|vip| (*vip, ids.clone())).collect();
     };
+
     let keys: Vec<&str> = entries.iter().map(|entry| entry.key.as_str()).collect();
-    let path = written.path_of("prefer");
-    let Some(section) = Section::new(node, path, &keys, written.diagnostics) else { return found };
+    let path = quorum.path_of("prefer");
+    let Some(section) = Section::new(node, path, &keys, quorum.diagnostics) else { return found };
+
     for entry in entries {
-        let (line, path) = (entry.line, section.path_of(&entry.key));
-        let vip = Located { value: entry.key.clone(), line, path };
-        let Some(vip) = address(&vip, written.diagnostics) else { continue };
+        let line = entry.line;
+        let vip = Located { value: entry.key.clone(), line, path: section.path_of(&entry.key) };
+        let Some(vip) = address(&vip, quorum.diagnostics) else { continue };
         if vips.contains(&vip.value) {
-            found.insert(vip.value, ids(&section, &entry.key));
+            found.insert(vip.value, host_ids(&section, &entry.key, peers));
         } else {
             let message = format!("{} is not one of the configured VIPs", vip.value);
-            written.diagnostics.problem(line, &vip.path, message);
+            quorum.diagnostics.problem(line, &vip.path, message);
         }
     }
     found
 }
 
+fn host_ids(section: &Section<'_>, key: &str, peers: Option<&Peers>) -> Vec<String> {
+    let mut ids = Vec::new();
+    for Located { value: id, path, .. } in section.string_list(key) {
+        let is_known = peers.is_none_or(|peers| {
+            peers.local.id == id || peers.remote.iter().any(|peer| peer.id == id)
+        });
+        // Not an error, because the host may join later.
+        if !is_known {
+            let shown = quote(&id);
+            section.diagnostics.notice(&path, &format!("{shown} is not a configured peer"));
+        }
+        ids.push(id);
+    }
+    ids
+}
+
 fn secret(section: &Section<'_>) -> SecretSource {
     let insecure = section.boolean("insecurePeers").unwrap_or(false);
-    let (text, file) = (section.text("secret"), path(section, "secretFile"));
-    let text = text.filter(|text| !text.value.is_empty());
+    let text = section.text("secret").filter(|text| !text.value.is_empty());
+    let file = path(section, "secretFile");
+
     match (text, file) {
         (Some(_), Some(_)) => {
             section.problem("secretFile", "conflicts with `secret`; remove one of them");
@@ -222,8 +229,8 @@ fn secret(section: &Section<'_>) -> SecretSource {
             Ok(secrets) => SecretSource::Text(secrets),
             Err(error) => {
                 let error: SecretError = error;
-                let said = error.to_string();
-                section.problem("secret", said.trim_start_matches("secret: ").to_owned());
+                let message = error.to_string();
+                section.problem("secret", message.trim_start_matches("secret: ").to_owned());
                 SecretSource::Insecure
             }
         },

@@ -19,7 +19,7 @@ pub(super) struct Diagnostics {
 
 impl Diagnostics {
     pub(super) fn problem(&self, line: u64, path: &str, message: impl Into<String>) {
-        let line = Some(line).filter(|line| *line > 0);
+        let line = (line > 0).then_some(line);
         let problem =
             Problem { origin: None, line, path: path.to_owned(), message: message.into() };
         self.problems.borrow_mut().push(problem);
@@ -62,37 +62,52 @@ impl<'a> Section<'a> {
     ) -> Option<Self> {
         let Value::Map(entries) = &node.value else {
             let found = describe(&node.value);
-            let like = known.first().copied().unwrap_or("key");
-            let message = format!("{found} is invalid: expected a map, e.g. `{like}: …`");
+            let example = known.first().copied().unwrap_or("key");
+            let message = format!("{found} is invalid: expected a map, e.g. `{example}: …`");
             diagnostics.problem(node.line, &path, message);
             return None;
         };
+
         let mut section =
             Self { entries, line: node.line, path, diagnostics, mistyped: Vec::new() };
         for (index, entry) in entries.iter().enumerate() {
             // Keys are case-insensitive, as in Go kube-vip, which writes them capitalised.
             if let Some(first) = entries[..index].iter().find(|first| first.is(&entry.key)) {
-                let message = format!(
-                    "duplicate key, first set on line {} as {}; remove one of them",
-                    first.line,
-                    quote(&first.key)
-                );
-                diagnostics.problem(entry.line, &section.path_of(&entry.key), message);
+                section.report_duplicate(entry, first);
             }
             if !known.iter().any(|known| entry.is(known)) {
-                let remedy = match nearest(&entry.key, known) {
-                    Some(near) => {
-                        section.mistyped.push(near.to_owned());
-                        format!("did you mean {near:?}?")
-                    }
-                    None => "see docs/hosts.md for the valid keys".to_owned(),
-                };
-                let key = shorten(&entry.key);
-                let message = format!("unknown key {}; {remedy}", quote(&entry.key));
-                diagnostics.problem(entry.line, &section.path_of(&key), message);
+                section.report_unknown(entry, known);
             }
         }
         Some(section)
+    }
+
+    fn report_duplicate(&self, entry: &Entry, first: &Entry) {
+        let message = format!(
+            "duplicate key, first set on line {} as {}; remove one of them",
+            first.line,
+            quote(&first.key)
+        );
+        self.diagnostics.problem(entry.line, &self.path_of(&entry.key), message);
+    }
+
+    fn report_unknown(&mut self, entry: &Entry, known: &[&str]) {
+        let remedy = match nearest(&entry.key, known) {
+            Some(near) => {
+                self.mistyped.push(near.to_owned());
+                format!("did you mean {near:?}?")
+            }
+            None => "see docs/hosts.md for the valid keys".to_owned(),
+        };
+
+        let key = shorten(&entry.key);
+        let message = format!("unknown key {}; {remedy}", quote(&entry.key));
+        self.diagnostics.problem(entry.line, &self.path_of(&key), message);
+    }
+
+    /// The map under `key`, whose valid keys are `known`.
+    pub(super) fn child(&self, key: &str, known: &[&str]) -> Option<Self> {
+        Self::new(self.get(key)?, self.path_of(key), known, self.diagnostics)
     }
 
     /// The full path of `key`, for messages.
@@ -175,13 +190,17 @@ impl<'a> Section<'a> {
             }
             _ => return self.report_invalid(key, node, "a string"),
         };
+
+        if value.is_empty() {
+            return None;
+        }
         Some(Located { value, line: node.line, path: self.path_of(key) })
-            .filter(|text| !text.value.is_empty())
     }
 
     /// Whether the value is this word, in any case.
     pub(super) fn is(&self, key: &str, word: &str) -> bool {
-        matches!(self.get(key), Some(Node { value: Value::Text(text), .. }) if text.trim().eq_ignore_ascii_case(word))
+        let Some(Node { value: Value::Text(text), .. }) = self.get(key) else { return false };
+        text.trim().eq_ignore_ascii_case(word)
     }
 
     /// The two parts of a string with this separator, without blanks.
@@ -194,25 +213,32 @@ impl<'a> Section<'a> {
     /// Reads one of several words.
     pub(super) fn choice<T: Copy>(&self, key: &str, words: &[(&str, T)]) -> Option<T> {
         self.text(key)?;
-        words.iter().find(|(word, _)| self.is(key, word)).map(|it| it.1).or_else(|| {
-            let ((last, _), others) = words.split_last()?;
-            let others = Vec::from_iter(others.iter().map(|it| it.0)).join(", ");
-            self.report_invalid(key, self.get(key)?, &format!("{others} or {last}"))
-        })
+        if let Some((_, value)) = words.iter().find(|(word, _)| self.is(key, word)) {
+            return Some(*value);
+        }
+
+        let ((last, _), others) = words.split_last()?;
+        let others = Vec::from_iter(others.iter().map(|(word, _)| *word)).join(", ");
+        self.report_invalid(key, self.get(key)?, &format!("{others} or {last}"))
     }
 
     /// Reads a string or a list of them, and keeps blanks and commas.
     pub(super) fn strings(&self, key: &str) -> Vec<String> {
         let nodes = match self.get(key) {
             Some(Node { value: Value::List(list), .. }) => &list[..],
-            node => node.map_or(&[][..], std::slice::from_ref),
+            Some(node) => std::slice::from_ref(node),
+            None => &[],
         };
-        let read = |node: &Node| match &node.value {
-            Value::Text(text) => Some(text.clone()),
-            Value::Int(number) => Some(number.to_string()),
-            _ => self.report_invalid(key, node, "a string; put it in quotes"),
-        };
-        nodes.iter().filter_map(read).filter(|text| !text.is_empty()).collect()
+
+        nodes
+            .iter()
+            .filter_map(|node| match &node.value {
+                Value::Text(text) => Some(text.clone()),
+                Value::Int(number) => Some(number.to_string()),
+                _ => self.report_invalid(key, node, "a string; put it in quotes"),
+            })
+            .filter(|text| !text.is_empty())
+            .collect()
     }
 
     /// The maps in a list of up to `max`.
@@ -222,6 +248,7 @@ impl<'a> Section<'a> {
             self.problem(key, format!("has more than {max} entries"));
             return Vec::new();
         }
+
         nodes
             .into_iter()
             .filter_map(|(node, path)| Self::new(node, path, known, self.diagnostics))
@@ -232,6 +259,7 @@ impl<'a> Section<'a> {
     pub(super) fn name(&self, key: &str) -> Option<String> {
         /// The name length limit of Kubernetes.
         const MAX_LEN: usize = 253;
+
         let text = self.text(key)?;
         let short: String = text.value.chars().take(MAX_LEN).collect();
         let short = words::printable(&short).into_owned();
@@ -251,6 +279,7 @@ impl<'a> Section<'a> {
             Value::Text(text) => text.trim().parse().ok(),
             _ => None,
         };
+
         match number {
             Some(number) if (min..=max).contains(&number) => Some(number),
             _ => self.report_invalid(key, node, &format!("an integer from {min} to {max}")),
@@ -277,6 +306,7 @@ impl<'a> Section<'a> {
             Value::Text(text) => text.trim().parse().ok(),
             _ => None,
         };
+
         match number {
             Some(number) if number > 0 => Some(number),
             _ => self.report_invalid(key, node, "a port from 1 to 65535"),
@@ -320,6 +350,7 @@ impl<'a> Section<'a> {
         if self.is_blank(key) {
             return None;
         }
+
         let mut listed = BTreeSet::from_iter(self.addresses(key));
         let subset = vips.iter().copied().filter(|vip| listed.remove(vip)).collect();
         if let Some(other) = listed.first() {
@@ -337,6 +368,7 @@ impl<'a> Section<'a> {
         if !matches!(node.value, Value::List(_)) {
             return self.text(key).map(|text| split(&text)).unwrap_or_default();
         }
+
         let mut words = Vec::new();
         for (node, path) in self.list(key) {
             match &node.value {
@@ -358,12 +390,17 @@ impl<'a> Section<'a> {
 
 /// Parses a duration such as `1m30s` or `500ms`, without fractions.
 fn duration(text: &str) -> Option<Duration> {
+    if text.is_empty() {
+        return None;
+    }
+
     let mut rest = text;
     let mut total = Duration::ZERO;
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit())?;
         let number: u32 = rest[..digits].parse().ok()?;
         rest = &rest[digits..];
+
         let unit = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
         let millis = match &rest[..unit] {
             "ms" => 1,
@@ -372,10 +409,11 @@ fn duration(text: &str) -> Option<Duration> {
             "h" => 3_600_000,
             _ => return None,
         };
+
         total = total.checked_add(Duration::from_millis(u64::from(number) * millis))?;
         rest = &rest[unit..];
     }
-    Some(total).filter(|_| !text.is_empty())
+    Some(total)
 }
 
 fn split(text: &Located<String>) -> Vec<Located<String>> {
@@ -390,29 +428,28 @@ pub(super) fn address(
     text: &Located<String>,
     diagnostics: &Diagnostics,
 ) -> Option<Located<IpAddr>> {
-    let refuse = |message: String| {
-        diagnostics.problem(text.line, &text.path, message);
-        None
-    };
-    let shown = quote(&text.value);
-    let address: IpAddr = match text.value.parse() {
-        Ok(address) => address,
-        Err(_) => {
-            let bare = text.value.split(['/', '%']).next().unwrap_or_default();
-            if bare != text.value && bare.parse::<IpAddr>().is_ok() {
-                return refuse(format!(
-                    "{shown} cannot have this prefix length or zone; use {bare}"
-                ));
+    let message = match text.value.parse::<IpAddr>() {
+        Ok(address) => match rules::unicast(address, &text.value) {
+            Some(refusal) => refusal,
+            None => {
+                return Some(Located { value: address, line: text.line, path: text.path.clone() });
             }
-            return refuse(format!(
-                "{shown} is invalid: expected an IP address, e.g. 192.168.0.10 or fd00::10"
-            ));
-        }
+        },
+        Err(_) => invalid_address(&text.value),
     };
-    if let Some(refusal) = rules::unicast(address, &text.value) {
-        return refuse(refusal);
+
+    diagnostics.problem(text.line, &text.path, message);
+    None
+}
+
+fn invalid_address(text: &str) -> String {
+    let shown = quote(text);
+    let bare = text.split(['/', '%']).next().unwrap_or_default();
+    if bare != text && bare.parse::<IpAddr>().is_ok() {
+        format!("{shown} cannot have this prefix length or zone; use {bare}")
+    } else {
+        format!("{shown} is invalid: expected an IP address, e.g. 192.168.0.10 or fd00::10")
     }
-    Some(Located { value: address, line: text.line, path: text.path.clone() })
 }
 
 /// Accepts `80.0` as 80, since some generators emit only floats.

@@ -48,6 +48,7 @@ pub(super) fn keys(text: &mut String, entries: &[Entry], depth: usize) {
         let dashed = text.ends_with("- ");
         let indent = if index == 0 && dashed { 0 } else { depth };
         let _ = write!(text, "{:indent$}{key}:", "", indent = 2 * indent);
+
         match &value.value {
             Value::Map(entries) => {
                 text.push('\n');
@@ -55,18 +56,25 @@ pub(super) fn keys(text: &mut String, entries: &[Entry], depth: usize) {
             }
             Value::List(list) => {
                 text.push('\n');
-                for node in list {
-                    let _ = write!(text, "{:indent$}- ", "", indent = 2 * depth);
-                    match &node.value {
-                        Value::Map(entries) => keys(text, entries, depth + 1),
-                        other => drop(writeln!(text, "{}", scalar(other))),
-                    }
-                }
+                list_items(text, list, depth);
             }
             Value::Text(password) if key == "password" || key == "sendHex" => {
                 let _ = writeln!(text, " {}", serde_json::json!(password));
             }
-            other => drop(writeln!(text, " {}", scalar(other))),
+            other => {
+                let _ = writeln!(text, " {}", scalar(other));
+            }
+        }
+    }
+}
+
+fn list_items(text: &mut String, items: &[Node], depth: usize) {
+    for item in items {
+        let _ = write!(text, "{:indent$}- ", "", indent = 2 * depth);
+        if let Value::Map(entries) = &item.value {
+            keys(text, entries, depth + 1);
+        } else {
+            let _ = writeln!(text, "{}", scalar(&item.value));
         }
     }
 }
@@ -85,10 +93,11 @@ fn scalar(value: &Value) -> String {
 
 fn is_plain(text: &str) -> bool {
     const WORDS: [&str; 9] = ["true", "false", "yes", "no", "on", "off", "null", "y", "n"];
-    let word = text.starts_with(|c: char| c.is_ascii_alphabetic())
+
+    let is_word = text.starts_with(|c: char| c.is_ascii_alphabetic())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | ' ' | '.'))
         && !text.ends_with(' ')
         && !WORDS.contains(&text.to_ascii_lowercase().as_str());
-    let number = !text.starts_with('0') && text.parse::<u32>().is_ok();
-    word || number || text.parse::<Ipv4Addr>().is_ok()
+    let is_number = !text.starts_with('0') && text.parse::<u32>().is_ok();
+    is_word || is_number || text.parse::<Ipv4Addr>().is_ok()
 }

@@ -15,6 +15,7 @@ pub(super) fn read(entry: &Section<'_>) -> Option<Vec<IpNet>> {
     if ranges.is_empty() {
         return None;
     }
+
     if entry.is("forwardingMethod", "bypass") {
         let message = "cannot be enforced with `forwardingMethod: bypass`, which leaves packets \
                        to the kernel; remove one of them";
@@ -27,8 +28,8 @@ pub(super) fn read(entry: &Section<'_>) -> Option<Vec<IpNet>> {
 pub(super) fn networks(entry: &Section<'_>, key: &str) -> Vec<IpNet> {
     let mut ranges = Vec::new();
     for Located { value, line, path } in entry.string_list(key) {
-        let single = |_| value.parse::<IpAddr>().map(IpNet::from);
-        let refusal = match value.parse::<IpNet>().or_else(single) {
+        let network = value.parse::<IpNet>().or_else(|_| value.parse::<IpAddr>().map(IpNet::from));
+        let refusal = match network {
             Err(_) => "is invalid: expected a CIDR, e.g. 192.168.1.0/24".to_owned(),
             Ok(net) if net != net.trunc() => format!("has host bits set; use {}", net.trunc()),
             Ok(net) => {

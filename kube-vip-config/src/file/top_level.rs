@@ -34,6 +34,7 @@ pub(super) fn read(
         }
         root.value = Value::Map(Vec::new());
     }
+
     given.apply_to(&mut root);
     read_tree(&root, source, host, given)
 }
@@ -47,12 +48,12 @@ pub(super) fn read_tree(
 ) -> Result<Config, ConfigError> {
     let diagnostics = Diagnostics::default();
     let known: Vec<&str> = keys::names().chain(retired::keys()).collect();
-    let config = Section::new(root, String::new(), &known, &diagnostics)
-        .and_then(|section| Some((config(&section, host)?, section)));
-    let complete = config.map(|(config, section)| {
+    let complete = Section::new(root, String::new(), &known, &diagnostics).and_then(|section| {
+        let config = config(&section, host)?;
         retired::notices(&section);
-        config
+        Some(config)
     });
+
     let single_node = complete.as_ref().is_none_or(|config| config.single_node);
     let (found, mut notices) = diagnostics.into_parts();
     let mut problems = given.problems(single_node);
@@ -69,22 +70,24 @@ pub(super) fn read_tree(
 
 /// Reads every key before failing, to report all errors. Returns `None` only after recording one.
 fn config(section: &Section<'_>, host: &str) -> Option<Config> {
-    let unread = Peer { id: String::new(), addresses: Vec::new(), port: 0, pods: Vec::new() };
-    let mut config = Config::new(String::new(), String::new(), unread);
+    let placeholder = Peer { id: String::new(), addresses: Vec::new(), port: 0, pods: Vec::new() };
+    let mut config = Config::new(String::new(), String::new(), placeholder);
     keys::read(section, &mut config);
     let Config { single_node, start_as_leader, .. } = config;
-    let mut subnets = Vec::new();
-    let vips = vips(section, &mut subnets);
+
+    let (vips, subnets) = vips(section);
     let peers = peers::read(section, &vips, single_node, host);
     let table_size = table_size(section).unwrap_or_default();
     let defaults = Defaults { vips: &vips, table_size, nat_ports: section.has("natPorts") };
     let balancers = balancers::read(section, &defaults);
     let ownership = quorum::read(section, single_node, peers.as_ref(), &vips);
+
     // A witness may use the other hosts' file, but needs neither VIPs nor an interface.
     let is_witness = ownership.election.witness().is_some();
     if !is_witness {
         require_vip_or_balancer(section, &vips, &balancers);
     }
+
     let Balancers { balanced: load_balancers, proxied: http_balancers, options } = balancers;
     Arc::make_mut(&mut config.features).host = HostOptions {
         balancers: options,
@@ -102,19 +105,13 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
             "a witness cannot bootstrap a cluster; set this on another host",
         );
     }
+
     let instance = instance(section);
     let prometheus_server = monitoring::prometheus_server(section);
     let health_check_port = monitoring::health_check_port(section, prometheus_server);
     let limits = limits(section, &vips, peers.as_ref(), &load_balancers);
-    let is_open =
-        |it: &LoadBalancer| it.bind_to_vip || !config.options_of(&it.name).listen.is_empty();
-    if !vips.is_empty() && !load_balancers.is_empty() && !load_balancers.iter().any(is_open) {
-        section.diagnostics.notice(
-            "loadBalancers",
-            "none is bound to the VIP: unlike in Go kube-vip, `bindToVip: false` covers only the \
-             hosts' own addresses; set `bindToVip: true` to serve the VIP",
-        );
-    }
+    report_if_none_on_vip(section, &config, &vips, &load_balancers);
+
     let Peers { local, remote } = peers?;
     let (interface, mut uplinks) = interfaces?;
     for name in ownership.interfaces.values() {
@@ -122,6 +119,7 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
             uplinks.push(name.clone());
         }
     }
+
     Some(Config {
         instance: instance?,
         interface,
@@ -139,38 +137,81 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     })
 }
 
-/// The VIPs: `vip`, else `address` where that is an IP address.
-fn vips(section: &Section<'_>, subnets: &mut Vec<IpNet>) -> Vec<IpAddr> {
+fn report_if_none_on_vip(
+    section: &Section<'_>,
+    config: &Config,
+    vips: &[IpAddr],
+    load_balancers: &[LoadBalancer],
+) {
+    let has_open_port = load_balancers
+        .iter()
+        .any(|lb| lb.bind_to_vip || !config.options_of(&lb.name).listen.is_empty());
+    if !vips.is_empty() && !load_balancers.is_empty() && !has_open_port {
+        section.diagnostics.notice(
+            "loadBalancers",
+            "none is bound to the VIP: unlike in Go kube-vip, `bindToVip: false` covers only the \
+             hosts' own addresses; set `bindToVip: true` to serve the VIP",
+        );
+    }
+}
+
+/// The VIPs: `vip`, else `address` where that is an IP address. Also returns the subnets that `vip` names.
+fn vips(section: &Section<'_>) -> (Vec<IpAddr>, Vec<IpNet>) {
     let mut words = section.string_list("vip");
+    let mut subnets = Vec::new();
     for word in &mut words {
-        if let Some(subnet) = word.value.parse::<IpNet>().ok().filter(|it| it.prefix_len() > 0) {
+        if let Ok(subnet) = word.value.parse::<IpNet>()
+            && subnet.prefix_len() > 0
+        {
             word.value = subnet.addr().to_string();
-            subnets.extend((subnet.prefix_len() < subnet.max_prefix_len()).then_some(subnet));
+            if subnet.prefix_len() < subnet.max_prefix_len() {
+                subnets.push(subnet);
+            }
         }
     }
-    let from_address = section.text("address");
+
+    let address_key = section.text("address");
     let mut found: Vec<Located<IpAddr>> =
         words.iter().filter_map(|word| address(word, section.diagnostics)).collect();
-    if let Some(text) = from_address {
-        if words.is_empty() {
-            if looks_like_a_name(&text.value) {
-                let message = format!(
-                    "{} is a DNS name, which only `kube-vip manager` resolves; set `vip`",
-                    quote(&text.value)
-                );
-                section.problem("address", message);
-            } else {
-                found.extend(address(&text, section.diagnostics));
-            }
-        } else if looks_like_a_name(&text.value) {
+    if let Some(text) = address_key {
+        found.extend(vip_from_address_key(section, &text, &words));
+    }
+
+    (valid_vips(section, found), subnets)
+}
+
+/// Reads `address`, which counts only if `vip` has no words.
+fn vip_from_address_key(
+    section: &Section<'_>,
+    text: &Located<String>,
+    vip_words: &[Located<String>],
+) -> Option<Located<IpAddr>> {
+    let is_name = looks_like_a_name(&text.value);
+    if !vip_words.is_empty() {
+        if is_name {
             section.diagnostics.notice(
                 "address",
                 "DNS names are not resolved; the addresses under `vip` are used",
             );
-        } else if !words.iter().any(|word| word.value == text.value) {
+        } else if !vip_words.iter().any(|word| word.value == text.value) {
             section.diagnostics.notice("address", "ignored because `vip` is set");
         }
+        return None;
     }
+
+    if is_name {
+        let message = format!(
+            "{} is a DNS name, which only `kube-vip manager` resolves; set `vip`",
+            quote(&text.value)
+        );
+        section.problem("address", message);
+        return None;
+    }
+    address(text, section.diagnostics)
+}
+
+/// Reports and omits duplicates, and addresses that cannot be VIPs.
+fn valid_vips(section: &Section<'_>, found: Vec<Located<IpAddr>>) -> Vec<IpAddr> {
     let mut vips = Vec::new();
     for vip in found {
         if let Some(message) = rules::vip(vip.value) {
@@ -182,6 +223,7 @@ fn vips(section: &Section<'_>, subnets: &mut Vec<IpNet>) -> Vec<IpAddr> {
             vips.push(vip.value);
         }
     }
+
     if let Some(message) = rules::vip_count(vips.len()) {
         section.problem("vip", message);
     }
@@ -193,6 +235,7 @@ fn require_vip_or_balancer(section: &Section<'_>, vips: &[IpAddr], balancers: &B
     if !vips.is_empty() || !section.is_blank("vip") || !section.is_blank("address") {
         return;
     }
+
     match balancers.on_vip() {
         Some(name) => {
             let message = format!(
@@ -215,6 +258,7 @@ fn instance(section: &Section<'_>) -> Option<String> {
     if name.value.len() <= 32 && name.value.chars().all(allowed) {
         return Some(name.value);
     }
+
     let message = format!(
         "{} is invalid: expected 1 to 32 characters of a-z, 0-9 and \"-\"",
         quote(&name.value)
@@ -240,7 +284,11 @@ fn limits(
     peers: Option<&Peers>,
     load_balancers: &[LoadBalancer],
 ) -> Limits {
-    let hosts = peers.into_iter().flat_map(|peers| peers.remote.iter().chain([&peers.local]));
-    let known: BTreeSet<IpAddr> = hosts.flat_map(|host| host.addresses.iter().copied()).collect();
+    let mut known = BTreeSet::<IpAddr>::new();
+    if let Some(peers) = peers {
+        for peer in peers.remote.iter().chain([&peers.local]) {
+            known.extend(&peer.addresses);
+        }
+    }
     limits::read(section, &RequiredEntries::of(vips.len(), known.len(), load_balancers))
 }

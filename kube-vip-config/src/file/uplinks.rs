@@ -16,6 +16,7 @@ pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
         section.missing("interface", &format!("missing; {remedy}"));
         return None;
     }
+
     let words = [first, section.string_list("uplinks")].concat();
     let mut names: Vec<String> = Vec::new();
     for word in &words {
@@ -28,8 +29,12 @@ pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
             names.push(word.value.clone());
         }
     }
-    let whole = names.len() == words.len() && !names.is_empty();
-    whole.then(|| (names.remove(0), names))
+
+    if names.len() != words.len() || names.is_empty() {
+        return None;
+    }
+    let primary = names.remove(0);
+    Some((primary, names))
 }
 
 fn interface_name_error(name: &str) -> Option<String> {
@@ -41,10 +46,14 @@ fn interface_name_error(name: &str) -> Option<String> {
             quote(name)
         ));
     }
-    let refused = name.contains(is_forbidden_char) || name == "." || name == "..";
-    let message =
-        || format!("{} is invalid: expected an interface name; see `ip link`", quote(name));
-    refused.then(message)
+
+    if name.contains(is_forbidden_char) || name == "." || name == ".." {
+        return Some(format!(
+            "{} is invalid: expected an interface name; see `ip link`",
+            quote(name)
+        ));
+    }
+    None
 }
 
 fn is_forbidden_char(c: char) -> bool {
@@ -56,6 +65,7 @@ pub(super) fn reply_devices(section: &Section<'_>) -> ReplyDevices {
     if !section.has("replyDevices") {
         return ReplyDevices::default();
     }
+
     let mut devices = ReplyDevices { by_kind: false, names: Vec::new() };
     for Located { value, line, path } in section.string_list("replyDevices") {
         if value == BY_KIND {
@@ -80,6 +90,7 @@ pub(super) fn xdp_mode(section: &Section<'_>) -> XdpMode {
     {
         return *mode;
     }
+
     let names = XdpMode::ALL.map(|(name, _)| name).join(", ");
     section
         .problem("xdpMode", format!("{} is invalid: expected one of {names}", quote(&text.value)));

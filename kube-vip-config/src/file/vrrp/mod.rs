@@ -68,13 +68,17 @@ pub(super) fn read(
         top.missing("vrrp", &format!("expected 1 to {MAX_GROUPS} groups, e.g. `vrrp: {{id: 51}}`"));
         return Default::default();
     }
-    let primary = top.string_list("interface").into_iter().next().map(|it| it.value);
-    let (mut groups, mut interfaces) = (Vec::new(), BTreeMap::new());
-    let (mut unassigned, mut ids) = (BTreeSet::from_iter(vips), BTreeSet::new());
+
+    let primary = top.string_list("interface").into_iter().next().map(|name| name.value);
+    let mut groups = Vec::new();
+    let mut interfaces = BTreeMap::new();
+    let mut unassigned = BTreeSet::from_iter(vips);
+    let mut ids = BTreeSet::new();
     for (node, path) in nodes {
         let Some(section) = Section::new(node, path, &KEYS, top.diagnostics) else { continue };
         let mut group = group(&section, vips);
         group.interface.take_if(|name| Some(&*name) == primary.as_ref());
+
         if !ids.insert((group.id, group.interface.clone(), group.is_ipv4())) {
             section.problem(
                 "id",
@@ -87,14 +91,19 @@ pub(super) fn read(
                 format!("{vip} is already in another group; list each group's own VIPs"),
             );
         }
+
         if let Some(name) = &group.interface {
             interfaces.extend(group.vips.iter().map(|vip| (*vip, name.clone())));
         }
-        interfaces.extend(vip_interfaces(&section, &group.vips).into_iter().flatten());
+        interfaces.extend(vip_interfaces(&section, &group.vips));
+
         let options = options(&section, &group);
         groups.push((group, options));
     }
-    if let Some(vip) = unassigned.first().filter(|_| !groups.is_empty()) {
+
+    if !groups.is_empty()
+        && let Some(vip) = unassigned.first()
+    {
         top.problem("vrrp", format!("{vip} is in no group; add it to a group's `vip`"));
     }
     interfaces.retain(|_, name| Some(&*name) != primary.as_ref());
@@ -105,20 +114,21 @@ fn group(section: &Section<'_>, all_vips: &[IpAddr]) -> Group {
     if !section.has("id") {
         section.missing("id", "missing; set the same number from 1 to 255 on all hosts");
     }
-    let byte = |key| section.number(key, 1, 255).map(|number| number as u8);
+
     let vips = section.subset("vip", all_vips).unwrap_or_else(|| all_vips.to_vec());
-    let default = Group::new(byte("id").unwrap_or(0), vips);
+    let default = Group::new(byte(section, "id").unwrap_or(0), vips);
     let preempt_delay = section.duration("preemptDelay", Duration::ZERO..=HOUR).unwrap_or_default();
     let version = section.number("version", 2, 3);
+
     let group = Group {
         name: section.name("name").unwrap_or(default.name),
         version: if version == Some(3) { Version::V3 } else { Version::V2 },
-        priority: byte("priority").unwrap_or(default.priority),
+        priority: byte(section, "priority").unwrap_or(default.priority),
         interval: section.duration("interval", Duration::ZERO..=HOUR).unwrap_or(default.interval),
         password: password(section),
         pseudo_header: section.boolean("pseudoHeader").unwrap_or(default.pseudo_header),
         preempt_delay: section.boolean("preempt").unwrap_or(true).then_some(preempt_delay),
-        interface: section.text("interface").map(|it| it.value),
+        interface: section.text("interface").map(|text| text.value),
         source: section.address("source"),
         peers: section.addresses("peers"),
         unadvertised: section.subset("unadvertised", &default.vips).unwrap_or_default(),
@@ -126,25 +136,37 @@ fn group(section: &Section<'_>, all_vips: &[IpAddr]) -> Group {
         notify: notify(section),
         ..default
     };
+
     if group.advertisement().addresses.is_empty() {
         section.problem("vip", "the group has no VIP to advertise; add one");
     } else if version == Some(2) && !group.is_ipv4() {
         section.problem("version", "2 does not support IPv6; use 3");
     }
-    group.conflicts().into_iter().for_each(|(key, message)| section.problem(key, message));
+    for (key, message) in group.conflicts() {
+        section.problem(key, message);
+    }
     group
 }
 
-fn options(section: &Section<'_>, group: &Group) -> GroupOptions {
-    let multicast_group = section.text("multicastGroup").and_then(|text| {
-        let fits = |it: &IpAddr| it.is_multicast() && it.is_ipv4() == group.is_ipv4();
-        let address = text.value.parse().ok().filter(fits);
-        if address.is_none() {
+/// Reads a number from 1 to 255.
+fn byte(section: &Section<'_>, key: &str) -> Option<u8> {
+    section.number(key, 1, 255).map(|number| number as u8)
+}
+
+fn multicast_group(section: &Section<'_>, is_ipv4: bool) -> Option<IpAddr> {
+    match section.text("multicastGroup")?.value.parse::<IpAddr>() {
+        Ok(address) if address.is_multicast() && address.is_ipv4() == is_ipv4 => Some(address),
+        _ => {
             section
                 .problem("multicastGroup", "expected a multicast address of the VIPs' IP version");
+            None
         }
-        address
-    });
+    }
+}
+
+fn options(section: &Section<'_>, group: &Group) -> GroupOptions {
+    let multicast_group = multicast_group(section, group.is_ipv4());
+
     GroupOptions {
         sync_group: section.name("syncGroup"),
         ignores_interface: section.boolean("trackInterface") == Some(false),
@@ -152,17 +174,15 @@ fn options(section: &Section<'_>, group: &Group) -> GroupOptions {
     }
 }
 
-fn vip_interfaces(group: &Section<'_>, vips: &[IpAddr]) -> Option<Vec<(IpAddr, String)>> {
-    let node = group.get("vipInterfaces")?;
+fn vip_interfaces(group: &Section<'_>, vips: &[IpAddr]) -> Vec<(IpAddr, String)> {
+    if !group.has("vipInterfaces") {
+        return Vec::new();
+    }
+
     let keys: Vec<String> = vips.iter().map(ToString::to_string).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    let section = Section::new(node, group.path_of("vipInterfaces"), &keys, group.diagnostics)?;
-    Some(
-        vips.iter()
-            .zip(keys)
-            .filter_map(|(vip, key)| Some((*vip, section.text(key)?.value)))
-            .collect(),
-    )
+    let Some(section) = group.child("vipInterfaces", &keys) else { return Vec::new() };
+    vips.iter().zip(keys).filter_map(|(vip, key)| Some((*vip, section.text(key)?.value))).collect()
 }
 
 fn password(section: &Section<'_>) -> Option<Password> {
@@ -171,6 +191,7 @@ fn password(section: &Section<'_>) -> Option<Password> {
         section.problem("password", "expected a string; put it in quotes");
         return None;
     };
+
     if text.len() > Password::LENGTH {
         section.diagnostics.notice(&section.path_of("password"), "only the first 8 bytes are used");
     }
@@ -178,17 +199,23 @@ fn password(section: &Section<'_>) -> Option<Password> {
 }
 
 fn notify(section: &Section<'_>) -> Vec<Notify> {
-    let timeout = match section.is("notifyTimeout", "none") {
-        true => Duration::MAX,
-        false => section
+    let timeout = if section.is("notifyTimeout", "none") {
+        Duration::MAX
+    } else {
+        section
             .duration("notifyTimeout", Duration::from_millis(10)..=HOUR)
-            .unwrap_or(NOTIFY_TIMEOUT),
+            .unwrap_or(NOTIFY_TIMEOUT)
     };
-    let read = |(key, state)| {
-        let lines = section.strings(key).into_iter().filter(|line| !line.trim().is_empty());
-        lines.filter_map(move |line| {
-            Some(Notify { state, command: command::parse(section, key, &line, timeout)? })
-        })
-    };
-    NOTIFY_KEYS.into_iter().flat_map(read).collect()
+
+    let mut commands = Vec::new();
+    for (key, state) in NOTIFY_KEYS {
+        for line in section.strings(key) {
+            if !line.trim().is_empty()
+                && let Some(command) = command::parse(section, key, &line, timeout)
+            {
+                commands.push(Notify { state, command });
+            }
+        }
+    }
+    commands
 }

@@ -25,18 +25,17 @@ pub(super) fn read(group: &Section<'_>) -> Vec<Tracker> {
 }
 
 fn tracker(group: &Section<'_>, node: &Node, path: String) -> Option<Tracker> {
-    let has =
-        |key| matches!(&node.value, Value::Map(entries) if entries.iter().any(|it| it.is(key)));
-    let (mut keys, read_target): (Vec<&str>, ReadTarget) = if has("interface") {
+    let (mut keys, read_target): (Vec<&str>, ReadTarget) = if has_key(node, "interface") {
         (vec!["interface"], interface)
-    } else if has("command") {
+    } else if has_key(node, "command") {
         (vec!["command", "period", "timeout", "fall", "rise"], script)
-    } else if has("process") {
+    } else if has_key(node, "process") {
         (vec!["process", "count", "period", "fall", "rise"], process)
     } else {
         ([&["process", "interface", "address"], &health::KEYS[..]].concat(), server)
     };
     keys.extend(["name", "weight"]);
+
     let section = Section::new(node, path, &keys, group.diagnostics)?;
     let (name, target) = read_target(&section)?;
     Some(Tracker {
@@ -44,6 +43,10 @@ fn tracker(group: &Section<'_>, node: &Node, path: String) -> Option<Tracker> {
         target,
         weight: weight(&section).unwrap_or(0),
     })
+}
+
+fn has_key(node: &Node, key: &str) -> bool {
+    matches!(&node.value, Value::Map(entries) if entries.iter().any(|entry| entry.is(key)))
 }
 
 fn interface(section: &Section<'_>) -> Option<(String, Tracked)> {
@@ -67,6 +70,7 @@ fn process(section: &Section<'_>) -> Option<(String, Tracked)> {
         name: name.clone(),
         count: section.number("count", 1, u32::MAX).unwrap_or(1),
     };
+
     let check = HealthCheck {
         period: section.duration("period", CHECK_PERIODS).unwrap_or(Duration::from_millis(500)),
         fall: section.number("fall", 1, health::MAX_THRESHOLD).unwrap_or(1),
@@ -82,11 +86,10 @@ fn server(section: &Section<'_>) -> Option<(String, Tracked)> {
         section
             .missing("port", "missing; set a `port`, `process`, `command` or `interface` to track");
     }
+
     let check = health::check(section)?;
-    let address = SocketAddr::new(
-        section.address("address").unwrap_or(Ipv4Addr::LOCALHOST.into()),
-        check.port?,
-    );
+    let ip = section.address("address").unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let address = SocketAddr::new(ip, check.port?);
     Some((address.to_string(), Tracked::Server(address, check)))
 }
 
