@@ -11,8 +11,12 @@ pub fn tag(instance: &str) -> u32 {
 
 /// Sanitises the instance name for use in file and map names.
 pub fn file_name(instance: &str) -> String {
-    let fit = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
-    instance.to_lowercase().chars().map(fit).take(32).collect()
+    instance
+        .to_lowercase()
+        .chars()
+        .map(|c| if c.is_ascii_alphanumeric() { c } else { '-' })
+        .take(32)
+        .collect()
 }
 
 #[cfg(test)]

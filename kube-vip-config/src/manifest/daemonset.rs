@@ -16,6 +16,7 @@ pub fn daemonset(settings: &Settings, options: &Options, taint: bool) -> anyhow:
         "app.kubernetes.io/name": name,
         "app.kubernetes.io/version": env!("CARGO_PKG_VERSION"),
     });
+
     let mut spec = spec(settings, options)?;
     if options.bpf {
         // Avoids eviction under node pressure. Static Pods are critical by default.
@@ -23,16 +24,13 @@ pub fn daemonset(settings: &Settings, options: &Options, taint: bool) -> anyhow:
     }
     if taint {
         spec["tolerations"] = all_taints();
-        let role = |name| {
-            let key = format!("node-role.kubernetes.io/{name}");
-            json!({ "matchExpressions": [{ "key": key, "operator": "Exists" }] })
-        };
         spec["affinity"] = json!({ "nodeAffinity": {
             "requiredDuringSchedulingIgnoredDuringExecution": {
-                "nodeSelectorTerms": [role("master"), role("control-plane")],
+                "nodeSelectorTerms": [has_role("master"), has_role("control-plane")],
             },
         }});
     }
+
     let mut metadata = json!({ "labels": labels });
     annotate(&mut metadata, options);
     Ok(json!({
@@ -45,6 +43,12 @@ pub fn daemonset(settings: &Settings, options: &Options, taint: bool) -> anyhow:
             "updateStrategy": {},
         },
     }))
+}
+
+/// A node selector term.
+fn has_role(name: &str) -> Value {
+    let key = format!("node-role.kubernetes.io/{name}");
+    json!({ "matchExpressions": [{ "key": key, "operator": "Exists" }] })
 }
 
 pub(super) fn all_taints() -> Value {

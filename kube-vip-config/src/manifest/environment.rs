@@ -1,5 +1,7 @@
 //! Generates the container's arguments and environment. Go kube-vip's variables come first, in its order.
 
+use std::net::IpAddr;
+
 use serde_json::{Value, json};
 
 use super::{Options, is_raft, namespace};
@@ -26,98 +28,18 @@ pub(super) fn arguments(settings: &Settings) -> Vec<String> {
 
 /// Converts the settings to variables.
 pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> {
-    let of_old = !options.bpf;
     let mut list = List { settings, variables: Vec::new() };
-    list.always(&["vip_arp", "port"]);
-    list.variables.push(node_name(options));
-    list.changed(&["instance_name", "vip_interface"]);
-    if !settings.text("vip_interface").is_empty() {
-        list.changed(&["vip_interfaceloglobal"]);
-    }
-    list.changed(&["vip_servicesinterface", "vip_allow_interface_not_up"]);
-    if let Some(lengths) = prefix_lengths(settings) {
-        list.push("vip_subnet", &lengths);
-    }
-    list.always(&["dns_mode", "dhcp_mode"]);
-    list.changed(&["dhcp_backoff_attempts"]);
-    if settings.is_on("cp_enable") {
-        list.always(&["cp_enable", "cp_namespace"]);
-        list.changed(&["vip_ddns", "cp_detect", "cp_preferred_node", "cp_failback_seconds"]);
-    } else if settings.is_on("vip_wireguard") {
-        list.changed(&["cp_namespace"]);
-    }
-    if settings.is_on("svc_enable") {
-        list.always(&["svc_enable", "svc_leasename"]);
-        list.changed(&["svc_election", "svc_leases", "lb_class_only", "enable_service_security"]);
-        list.changed(&["svc_namespace", "svc_allowed_networks", "svc_allowed_interfaces"]);
-        list.changed(&["svc_announce_only", "svc_redirect_pods", "svc_allow_without_endpoints"]);
-        list.changed(&["pools_enable", "KUBEVIP_CONFIG_MAP", "KUBEVIP_NAMESPACE"]);
-        list.changed(&["metallb_enable", "metallb_namespace"]);
-    }
-    if settings.is_on("vip_leaderelection") {
-        list.always(&["vip_leaderelection", "vip_leasename", "vip_leaseduration"]);
-        list.always(&["vip_renewdeadline", "vip_retryperiod"]);
-    }
-    if settings.text("vip_leaderelectiontype") == "vrrp" {
-        list.always(&["vip_leaderelectiontype", "vrrp_id"]);
-        list.changed(&["vrrp_priority", "vrrp_interval", "vrrp_version"]);
-        list.changed(&["vrrp_password", "vrrp_preempt", "vrrp_peers"]);
-    }
-    if is_raft(settings) {
-        list.changed(&["vip_leaderelectiontype", "vip_startleader", "vip_peers", "vip_peerport"]);
-        list.changed(&["vip_statedir"]);
-        match secret_object(settings).filter(|_| options.in_cluster) {
-            Some(name) => list.variables.push(json!({
-                "name": "vip_secret",
-                "valueFrom": { "secretKeyRef": { "key": "secret", "name": name } },
-            })),
-            None => list.changed(&["vip_secretname", "vip_secret"]),
-        }
-    }
-    if settings.is_on("vip_loseleadership") {
-        list.always(&["vip_loseleadership", "vip_loseleadership_timeout_seconds"]);
-    }
-    list.changed(&["enable_node_labeling", "annotation", "vip_wireguard", "vip_routingtable"]);
-    if settings.is_on("bgp_enable") {
-        list.bgp();
-    }
-    if settings.is_on("vip_routingtable") {
-        list.changed(&["vip_routingtableid", "vip_routingtabletype", "vip_routingprotocol"]);
-        list.changed(&["vip_cleanroutingtable", "vip_routingtablereassert"]);
-    }
-    list.health_check();
-    if settings.is_on("lb_enable") {
-        list.always(&["lb_enable", "lb_port", "lb_fwdmethod"]);
-        if !is_raft(settings) {
-            list.changed(&["vip_peerport"]);
-        }
-    }
-    let address = if settings.text("address").is_empty() { "vip_address" } else { "address" };
-    list.always(&[address]);
-    let alone = settings.is_on("svc_enable") && !settings.is_on("cp_enable");
-    let is_explicit = settings.value("prometheus_server").origin != Origin::Default;
-    if alone && !of_old && !is_explicit {
-        list.push("prometheus_server", METRICS_OF_SERVICES);
-    } else {
-        list.always(&["prometheus_server"]);
-    }
-    list.changed(&["enable_endpoints", "disable_service_updates", "mirror_dest_interface"]);
-    list.changed(&[
-        "egress_podcidr",
-        "egress_servicecidr",
-        "egress_enableinternalsnat",
-        "egress_clean",
-    ]);
-    list.changed(&["prometheus_details", "health_check_port"]);
-    list.changed(&["vip_failoverdelay"]);
-    list.changed(&["vip_strictlease", "vip_preserve_on_leadership_loss", "debounce_time"]);
-    list.changed(&["vip_cgrouproot", "vip_xdpmode", "vip_datapath", "vip_outlierdetection"]);
-    list.changed(&["vip_maxflows"]);
-
-    if options.bpf && settings.value("vip_keeponexit").origin == Origin::Default {
-        list.push("vip_keeponexit", "true");
-    }
-    list.remaining(options);
+    list.add_node(options);
+    list.add_control_plane();
+    list.add_services();
+    list.add_election(options);
+    list.add_routing();
+    list.add_health_check();
+    list.add_balancer();
+    list.add_address();
+    list.add_metrics_address(options);
+    list.add_tuning(options);
+    list.add_remaining(options);
     list.variables
 }
 
@@ -135,10 +57,11 @@ fn node_name(options: &Options) -> Value {
 fn secret_object(settings: &Settings) -> Option<&str> {
     let name = settings.text("vip_secretname");
     let name = match name.split_once('/') {
-        Some((place, name)) => Some(name).filter(|_| place == namespace(settings)),
-        None => Some(name),
+        Some((secret_namespace, _)) if secret_namespace != namespace(settings) => return None,
+        Some((_, name)) => name,
+        None => name,
     };
-    name.filter(|name| !name.is_empty() && settings.text("vip_secret").is_empty())
+    (!name.is_empty() && settings.text("vip_secret").is_empty()).then_some(name)
 }
 
 struct List<'a> {
@@ -155,23 +78,23 @@ impl List<'_> {
         });
     }
 
-    fn always(&mut self, names: &[&str]) {
+    fn add(&mut self, names: &[&str]) {
         for name in names {
             self.push(name, self.settings.text(name));
         }
     }
 
     /// Adds the settings that differ from their defaults.
-    fn changed(&mut self, names: &[&str]) {
+    fn add_changed(&mut self, names: &[&str]) {
         for name in names {
             if self.settings.value(name).is_changed() {
-                self.always(&[name]);
+                self.add(&[name]);
             }
         }
     }
 
     /// Adds all other given settings. One that equals its default counts too, since some differ from being unset.
-    fn remaining(&mut self, options: &Options) {
+    fn add_remaining(&mut self, options: &Options) {
         for value in self.settings.values() {
             let Some(name) = value.setting.variable else { continue };
             let is_covered = match name {
@@ -193,43 +116,217 @@ impl List<'_> {
         self.variables.iter().any(|variable| variable["name"] == name)
     }
 
-    fn bgp(&mut self) {
-        self.always(&["bgp_enable"]);
-        self.changed(&["bgp_attach_ip_to_interface"]);
-        self.always(&["bgp_routerid", "bgp_as", "bgp_peeraddress", "bgp_peerpass", "bgp_peeras"]);
-        self.changed(&["bgp_sourceif", "bgp_sourceip", "bgp_peers"]);
-        self.changed(&[
+    fn add_node(&mut self, options: &Options) {
+        self.add(&["vip_arp", "port"]);
+        self.variables.push(node_name(options));
+
+        self.add_changed(&["instance_name", "vip_interface"]);
+        if !self.settings.text("vip_interface").is_empty() {
+            self.add_changed(&["vip_interfaceloglobal"]);
+        }
+        self.add_changed(&["vip_servicesinterface", "vip_allow_interface_not_up"]);
+
+        if let Some(lengths) = prefix_lengths(self.settings) {
+            self.push("vip_subnet", &lengths);
+        }
+        self.add(&["dns_mode", "dhcp_mode"]);
+        self.add_changed(&["dhcp_backoff_attempts"]);
+    }
+
+    fn add_control_plane(&mut self) {
+        if self.settings.is_on("cp_enable") {
+            self.add(&["cp_enable", "cp_namespace"]);
+            self.add_changed(&[
+                "vip_ddns",
+                "cp_detect",
+                "cp_preferred_node",
+                "cp_failback_seconds",
+            ]);
+        } else if self.settings.is_on("vip_wireguard") {
+            self.add_changed(&["cp_namespace"]);
+        }
+    }
+
+    fn add_services(&mut self) {
+        if !self.settings.is_on("svc_enable") {
+            return;
+        }
+
+        self.add(&["svc_enable", "svc_leasename"]);
+        self.add_changed(&[
+            "svc_election",
+            "svc_leases",
+            "lb_class_only",
+            "enable_service_security",
+            "svc_namespace",
+            "svc_allowed_networks",
+            "svc_allowed_interfaces",
+            "svc_announce_only",
+            "svc_redirect_pods",
+            "svc_allow_without_endpoints",
+            "pools_enable",
+            "KUBEVIP_CONFIG_MAP",
+            "KUBEVIP_NAMESPACE",
+            "metallb_enable",
+            "metallb_namespace",
+        ]);
+    }
+
+    fn add_election(&mut self, options: &Options) {
+        if self.settings.is_on("vip_leaderelection") {
+            self.add(&["vip_leaderelection", "vip_leasename", "vip_leaseduration"]);
+            self.add(&["vip_renewdeadline", "vip_retryperiod"]);
+        }
+
+        if self.settings.text("vip_leaderelectiontype") == "vrrp" {
+            self.add(&["vip_leaderelectiontype", "vrrp_id"]);
+            self.add_changed(&["vrrp_priority", "vrrp_interval", "vrrp_version"]);
+            self.add_changed(&["vrrp_password", "vrrp_preempt", "vrrp_peers"]);
+        }
+        if is_raft(self.settings) {
+            self.add_raft(options);
+        }
+
+        if self.settings.is_on("vip_loseleadership") {
+            self.add(&["vip_loseleadership", "vip_loseleadership_timeout_seconds"]);
+        }
+    }
+
+    fn add_raft(&mut self, options: &Options) {
+        self.add_changed(&[
+            "vip_leaderelectiontype",
+            "vip_startleader",
+            "vip_peers",
+            "vip_peerport",
+            "vip_statedir",
+        ]);
+
+        if options.in_cluster
+            && let Some(name) = secret_object(self.settings)
+        {
+            self.variables.push(json!({
+                "name": "vip_secret",
+                "valueFrom": { "secretKeyRef": { "key": "secret", "name": name } },
+            }));
+        } else {
+            self.add_changed(&["vip_secretname", "vip_secret"]);
+        }
+    }
+
+    fn add_routing(&mut self) {
+        self.add_changed(&[
+            "enable_node_labeling",
+            "annotation",
+            "vip_wireguard",
+            "vip_routingtable",
+        ]);
+
+        if self.settings.is_on("bgp_enable") {
+            self.add_bgp();
+        }
+        if self.settings.is_on("vip_routingtable") {
+            self.add_changed(&[
+                "vip_routingtableid",
+                "vip_routingtabletype",
+                "vip_routingprotocol",
+            ]);
+            self.add_changed(&["vip_cleanroutingtable", "vip_routingtablereassert"]);
+        }
+    }
+
+    fn add_bgp(&mut self) {
+        self.add(&["bgp_enable"]);
+        self.add_changed(&["bgp_attach_ip_to_interface"]);
+        self.add(&["bgp_routerid", "bgp_as", "bgp_peeraddress", "bgp_peerpass", "bgp_peeras"]);
+        self.add_changed(&["bgp_sourceif", "bgp_sourceip", "bgp_peers"]);
+        self.add_changed(&[
             "bgp_routerinterface",
             "bgp_multihop",
             "bgp_hold_time",
             "bgp_keepalive_interval",
         ]);
-        self.changed(&["bgp_secretname", "bgp_graceful_restart_time"]);
-        self.changed(&["mpbgp_nexthop", "mpbgp_ipv4", "mpbgp_ipv6"]);
+        self.add_changed(&["bgp_secretname", "bgp_graceful_restart_time"]);
+        self.add_changed(&["mpbgp_nexthop", "mpbgp_ipv4", "mpbgp_ipv6"]);
     }
 
-    fn health_check(&mut self) {
+    fn add_health_check(&mut self) {
         if !self.settings.text("control_plane_health_check_address").is_empty() {
-            self.always(&[
+            self.add(&[
                 "control_plane_health_check_address",
                 "control_plane_health_check_period_seconds",
                 "control_plane_health_check_timeout_seconds",
                 "control_plane_health_check_failure_threshold",
             ]);
-            self.changed(&["control_plane_health_check_ca_path"]);
+            self.add_changed(&["control_plane_health_check_ca_path"]);
+        }
+    }
+
+    fn add_balancer(&mut self) {
+        if self.settings.is_on("lb_enable") {
+            self.add(&["lb_enable", "lb_port", "lb_fwdmethod"]);
+            if !is_raft(self.settings) {
+                self.add_changed(&["vip_peerport"]);
+            }
+        }
+    }
+
+    fn add_address(&mut self) {
+        let name = if self.settings.text("address").is_empty() { "vip_address" } else { "address" };
+        self.add(&[name]);
+    }
+
+    fn add_metrics_address(&mut self, options: &Options) {
+        let is_services_only =
+            self.settings.is_on("svc_enable") && !self.settings.is_on("cp_enable");
+        let is_explicit = self.settings.value("prometheus_server").origin != Origin::Default;
+        if is_services_only && options.bpf && !is_explicit {
+            self.push("prometheus_server", METRICS_OF_SERVICES);
+        } else {
+            self.add(&["prometheus_server"]);
+        }
+    }
+
+    fn add_tuning(&mut self, options: &Options) {
+        self.add_changed(&[
+            "enable_endpoints",
+            "disable_service_updates",
+            "mirror_dest_interface",
+            "egress_podcidr",
+            "egress_servicecidr",
+            "egress_enableinternalsnat",
+            "egress_clean",
+            "prometheus_details",
+            "health_check_port",
+            "vip_failoverdelay",
+            "vip_strictlease",
+            "vip_preserve_on_leadership_loss",
+            "debounce_time",
+            "vip_cgrouproot",
+            "vip_xdpmode",
+            "vip_datapath",
+            "vip_outlierdetection",
+            "vip_maxflows",
+        ]);
+
+        if options.bpf && self.settings.value("vip_keeponexit").origin == Origin::Default {
+            self.push("vip_keeponexit", "true");
         }
     }
 }
 
 /// `vip_subnet` if set, otherwise `32`, `128` or `32,128` by the VIPs' families. `None` for a DNS name.
 fn prefix_lengths(settings: &Settings) -> Option<String> {
-    let said = settings.text("vip_subnet");
-    if !said.is_empty() {
-        return Some(said.to_owned());
+    let subnet = settings.text("vip_subnet");
+    if !subnet.is_empty() {
+        return Some(subnet.to_owned());
     }
-    let length = |word: &str| word.parse().ok().map(|it: std::net::IpAddr| it.is_ipv4());
-    let families: Option<Vec<bool>> = words::list(settings.text("address")).map(length).collect();
-    match (families.as_ref()?.contains(&true), families.as_ref()?.contains(&false)) {
+
+    let vips: Vec<IpAddr> = words::list(settings.text("address"))
+        .map(|word| word.parse().ok())
+        .collect::<Option<_>>()?;
+    let has_ipv4 = vips.iter().any(IpAddr::is_ipv4);
+    let has_ipv6 = vips.iter().any(IpAddr::is_ipv6);
+    match (has_ipv4, has_ipv6) {
         (true, true) => Some("32,128".to_owned()),
         (true, false) => Some("32".to_owned()),
         (false, true) => Some("128".to_owned()),

@@ -15,19 +15,22 @@ pub fn image(name: &str) -> anyhow::Result<String> {
     if name == DEFAULT_IMAGE {
         return Ok(name.to_owned());
     }
-    let fits = |c: char| c.is_ascii_alphanumeric() || "./:_-@".contains(c);
+
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "./:_-@".contains(c);
     anyhow::ensure!(
-        !name.is_empty() && name.chars().all(fits) && !name.split('/').any(str::is_empty),
+        !name.is_empty() && name.chars().all(is_allowed) && !name.split('/').any(str::is_empty),
         "--image: {name:?} is invalid: expected an image, e.g. registry.local/kube-vip:v1"
     );
+
     // The first component is a registry if it has a dot or a port.
     let (registry, path) = match name.split_once('/') {
         Some((first, path)) if first.contains(['.', ':']) || first == "localhost" => (first, path),
         _ => ("index.docker.io", name),
     };
     let registry = if registry == "docker.io" { "index.docker.io" } else { registry };
-    let library = registry == "index.docker.io" && !path.contains('/');
-    let library = if library { "library/" } else { "" };
+
+    let is_official = registry == "index.docker.io" && !path.contains('/');
+    let library = if is_official { "library/" } else { "" };
     let version = concat!(":", env!("CARGO_PKG_VERSION"));
     let tag = if path.contains([':', '@']) { "" } else { version };
     Ok(format!("{registry}/{library}{path}{tag}"))

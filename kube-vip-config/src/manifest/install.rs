@@ -68,7 +68,9 @@ fn config_map(
          192.168.0.200-192.168.0.220, or --metallb to use MetalLB's objects"
     );
     check_pools(pools).map_err(|error| anyhow!("--pool {error}"))?;
-    pools.values().try_for_each(|text| check_host_bits(text))?;
+    for pool in pools.values() {
+        check_host_bits(pool)?;
+    }
     if pools.is_empty() {
         return Ok(None);
     }
@@ -108,7 +110,7 @@ fn agents(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
 
 /// An interface's notation, like 192.168.0.200/24, would hand out the addresses of the whole LAN.
 fn check_host_bits(pool: &str) -> anyhow::Result<()> {
-    let words = pool.split(|it: char| !it.is_ascii_alphanumeric() && !".:/".contains(it));
+    let words = pool.split(|c: char| !c.is_ascii_alphanumeric() && !".:/".contains(c));
     for net in words.filter_map(|word| word.parse::<IpNet>().ok()) {
         ensure!(
             net == net.trunc(),

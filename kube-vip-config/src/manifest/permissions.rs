@@ -63,41 +63,56 @@ impl Requirements {
 
 /// The main role's rules. With `role` (a namespaced Role), cluster-scoped resources are omitted.
 pub(super) fn rules(settings: &Settings, role: bool, breadth: Breadth<'_>) -> Vec<Value> {
-    let duties = Requirements::of(settings);
+    let needs = Requirements::of(settings);
     let mut rules = Vec::new();
-    if duties.services {
+    if needs.services {
         rules.extend([
             rule(&[""], &["services"], &["get", "list", "watch"]),
             rule(&[""], &["services/status"], &["update"]),
             rule(&["discovery.k8s.io"], &["endpointslices"], &["list", "watch"]),
         ]);
     }
-    if !role && (duties.balances || duties.labels || duties.routes) {
-        let patch = (duties.balances || duties.labels).then_some("patch");
-        let watch = (duties.balances || duties.routes).then_some("watch");
-        let verbs: Vec<_> = [Some("list"), patch, watch].into_iter().flatten().collect();
+
+    if !role {
+        rules.extend(cluster_rules(settings, &needs, breadth));
+    }
+
+    if needs.elects_each || role {
+        rules.push(rule(LEASES, &["leases"], &["get", "list", "watch", "create", "update"]));
+    } else if needs.services {
+        // Agents with svc_election may still hold a Service's own Lease. Only `get` has leader-election priority.
+        rules.push(rule(LEASES, &["leases"], &["get", "list"]));
+    }
+    rules
+}
+
+/// The rules that only a ClusterRole can grant.
+fn cluster_rules(settings: &Settings, needs: &Requirements, breadth: Breadth<'_>) -> Vec<Value> {
+    let mut rules = Vec::new();
+    if needs.balances || needs.labels || needs.routes {
+        let mut verbs = vec!["list"];
+        if needs.balances || needs.labels {
+            verbs.push("patch");
+        }
+        if needs.balances || needs.routes {
+            verbs.push("watch");
+        }
         rules.push(rule(&[""], &["nodes"], &verbs));
     }
-    if !role && duties.services {
+
+    if needs.services {
         rules.push(rule(&[""], &["namespaces"], &["list", "watch"]));
         rules.push(rule(&["networking.k8s.io"], &["servicecidrs"], &["list", "watch"]));
+        if needs.looks_for_pods && breadth == Breadth::Usual {
+            rules.push(rule(&[""], &["pods"], &["list"]));
+        }
     }
-    if !role && duties.services && duties.looks_for_pods && breadth == Breadth::Usual {
-        rules.push(rule(&[""], &["pods"], &["list"]));
-    }
-    if !role
-        && settings.is_on("vip_wireguard")
-        && (settings.is_on("cp_enable") || !settings.is_on("svc_enable"))
-    {
+
+    let may_serve_control_plane = settings.is_on("cp_enable") || !settings.is_on("svc_enable");
+    if settings.is_on("vip_wireguard") && may_serve_control_plane {
         let mut api_servers = rule(&["discovery.k8s.io"], &["endpointslices"], &["get"]);
         api_servers["resourceNames"] = json!(["kubernetes"]);
         rules.push(api_servers);
-    }
-    if duties.elects_each || role {
-        rules.push(rule(LEASES, &["leases"], &["get", "list", "watch", "create", "update"]));
-    } else if duties.services {
-        // Agents with svc_election may still hold a Service's own Lease. Only `get` has leader-election priority.
-        rules.push(rule(LEASES, &["leases"], &["get", "list"]));
     }
     rules
 }
@@ -120,10 +135,12 @@ pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Valu
             Feature::Raft => {}
         }
     }
+
     if settings.is_on("metallb_enable") {
         // A Role would be deleted with MetalLB's namespace, and nobody would see its speakers go.
         let mut crds = rule(&["apiextensions.k8s.io"], &["customresourcedefinitions"], &["list"]);
-        crds["resourceNames"] = json!(METALLB_RESOURCES.map(|it| format!("{it}.metallb.io")));
+        crds["resourceNames"] =
+            json!(METALLB_RESOURCES.map(|resource| format!("{resource}.metallb.io")));
         rules.extend([
             rule(&["metallb.io"], &METALLB_RESOURCES, &["list", "watch"]),
             rule(&["metallb.io"], &["ipaddresspools/status"], &["patch"]),

@@ -74,6 +74,7 @@ pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Val
         container["livenessProbe"] = liveness(settings);
         container["resources"] = resources(settings);
     }
+
     let mut spec = json!({ "hostNetwork": true });
     if options.in_cluster {
         spec["serviceAccountName"] = json!(object_name(settings, NAME));
@@ -81,6 +82,7 @@ pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Val
         // The API server's certificate is valid for this name.
         spec["hostAliases"] = json!([{ "hostnames": ["kubernetes"], "ip": "127.0.0.1" }]);
     }
+
     if !volumes.is_empty() {
         container["volumeMounts"] = volumes.iter().map(Volume::mount).collect();
         spec["volumes"] = volumes.iter().map(Volume::source).collect();
@@ -96,9 +98,9 @@ pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Val
 /// Memory is mostly preallocated eBPF maps, which an upgrade may briefly double. There is no CPU limit, because a
 /// throttled owner loses its VIPs.
 fn resources(settings: &Settings) -> Value {
-    let (usual, most) =
+    let (request, limit) =
         if settings.is_on("svc_enable") { ("128Mi", "1Gi") } else { ("64Mi", "256Mi") };
-    json!({ "limits": { "memory": most }, "requests": { "cpu": "100m", "memory": usual } })
+    json!({ "limits": { "memory": limit }, "requests": { "cpu": "100m", "memory": request } })
 }
 
 /// Probes the agent's Unix socket. A host port might belong to another process, or be flooded to force a restart.
@@ -122,7 +124,19 @@ struct Volume<'a> {
     read_only: bool,
 }
 
-impl Volume<'_> {
+impl<'a> Volume<'a> {
+    fn new(name: &'a str, host: &'a str, path: &'a str) -> Self {
+        Self { name, host, path, kind: None, read_only: false }
+    }
+
+    fn read_only(self) -> Self {
+        Self { read_only: true, ..self }
+    }
+
+    fn created_if_missing(self) -> Self {
+        Self { kind: Some("DirectoryOrCreate"), ..self }
+    }
+
     fn mount(&self) -> Value {
         let mut mount = json!({ "mountPath": self.path, "name": self.name });
         if self.read_only {
@@ -142,37 +156,30 @@ impl Volume<'_> {
 
 fn volumes<'a>(settings: &'a Settings, options: &Options) -> Vec<Volume<'a>> {
     let mut volumes = Vec::new();
-    let volume = |name, host, path| Volume { name, host, path, kind: None, read_only: false };
     if !options.in_cluster {
         let kubeconfig = settings.text("k8s_config_file");
         if kubeconfig == KUBECONFIG {
             // Mount the directory: the runtime would create a missing file as a directory, and kubeadm may replace
             // the file.
-            volumes
-                .push(Volume { read_only: true, ..volume("kubeconfig", KUBERNETES, KUBERNETES) });
-
-            let kind = Some("DirectoryOrCreate");
-            volumes.push(Volume { kind, read_only: true, ..volume(MASK, MASK_SOURCE, PKI) });
+            volumes.push(Volume::new("kubeconfig", KUBERNETES, KUBERNETES).read_only());
+            volumes.push(Volume::new(MASK, MASK_SOURCE, PKI).read_only().created_if_missing());
         } else {
-            volumes
-                .push(Volume { read_only: true, ..volume("kubeconfig", kubeconfig, KUBECONFIG) });
+            volumes.push(Volume::new("kubeconfig", kubeconfig, KUBECONFIG).read_only());
         }
     }
 
     if options.bpf {
         // Pins in bpffs outlive the container. The cgroup mount enables socket load balancing for host processes.
-        volumes.push(volume("bpffs", "/sys/fs/bpf", "/sys/fs/bpf"));
-        let cgroup = volume("cgroup", "/sys/fs/cgroup", "/host/cgroup");
-        volumes.push(Volume { read_only: true, ..cgroup });
+        volumes.push(Volume::new("bpffs", "/sys/fs/bpf", "/sys/fs/bpf"));
+        volumes.push(Volume::new("cgroup", "/sys/fs/cgroup", "/host/cgroup").read_only());
         // Holds the host-wide instance locks and the status socket.
-        let kind = Some("DirectoryOrCreate");
-        volumes.push(Volume { kind, ..volume("run", "/run/kube-vip", "/run/kube-vip") });
+        volumes.push(Volume::new("run", "/run/kube-vip", "/run/kube-vip").created_if_missing());
     }
+
     if is_raft(settings) {
         // Raft state must outlive the container, or a node could vote twice.
         let path = settings.text("vip_statedir");
-        let kind = Some("DirectoryOrCreate");
-        volumes.push(Volume { kind, ..volume("state", path, path) });
+        volumes.push(Volume::new("state", path, path).created_if_missing());
     }
     volumes
 }
@@ -182,6 +189,7 @@ fn security(settings: &Settings, bpf: bool) -> Value {
     if !bpf && settings.text("lb_fwdmethod") == "masquerade" {
         return json!({ "privileged": true });
     }
+
     let more = if bpf { capabilities::FOR_PROGRAMS } else { &[] };
     let add: Vec<&str> = capabilities::ALWAYS.iter().chain(more).copied().collect();
     let mut security = json!({ "capabilities": { "add": add, "drop": ["ALL"] } });

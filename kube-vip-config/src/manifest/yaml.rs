@@ -36,6 +36,7 @@ fn entries(text: &mut String, map: &Map<String, Value>, depth: usize) {
     // Sort explicitly, in case a dependency enables `serde_json`'s `preserve_order`.
     let mut keys: Vec<_> = map.iter().collect();
     keys.sort_by_key(|(key, _)| *key);
+
     for (index, (key, value)) in keys.into_iter().enumerate() {
         let indent = if index == 0 { 0 } else { 2 * depth };
         let _ = write!(text, "{:indent$}{}:", "", quote_if_needed(key));
@@ -69,6 +70,7 @@ fn quote_if_needed(text: &str) -> String {
     if is_plain(text) {
         return text.to_owned();
     }
+
     let mut quoted = String::new();
     for c in Value::from(text).to_string().chars() {
         if is_unprintable(c) {
@@ -88,20 +90,23 @@ fn is_unprintable(c: char) -> bool {
 fn is_plain(text: &str) -> bool {
     const WORDS: [&str; 11] =
         ["true", "false", "yes", "no", "on", "off", "null", "y", "n", "~", "<<"];
+
     let mut chars = text.chars();
     let Some(first) = chars.next() else { return false };
-    let begins = match first {
+    let starts_plainly = match first {
         '-' | '?' | ':' => chars.next().is_some_and(|c| !c.is_whitespace()),
         _ => !first.is_whitespace() && !",[]{}#&*!|>'\"%@`=".contains(first),
     };
+
     // Quote strings that resemble numbers, times or dates. IPv6 addresses, and strings with two dots such as IPv4
     // addresses and versions, are safe.
-    let address = text.contains("::") && text.parse::<Ipv6Addr>().is_ok();
-    let number = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
+    let is_address = text.contains("::") && text.parse::<Ipv6Addr>().is_ok();
+    let is_number = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
         && text.chars().all(|c| c.is_ascii_hexdigit() || "+-._: xoXOtTzZiInN".contains(c))
         && text.matches('.').count() < 2;
-    begins
-        && (address || !number)
+
+    starts_plainly
+        && (is_address || !is_number)
         // YAML document markers.
         && !text.starts_with("---")
         && !text.starts_with("...")

@@ -19,6 +19,7 @@ impl clap::Args for Flags {
             let flags = group.settings.iter().filter_map(argument);
             command = command.args(flags.map(|flag| flag.help_heading(group.title)));
         }
+
         let old = OLD.iter().filter_map(|old| match old.place {
             NameKind::Flag => Some(flag(old.name, Kind::Text).hide(true)),
             NameKind::Switch => Some(flag(old.name, Kind::Bool).hide(true)),
@@ -35,7 +36,8 @@ impl clap::Args for Flags {
 impl Flags {
     /// For [`Command::mut_args`]: leaves the settings out of the help of a command that only examines them.
     pub fn hide(argument: Arg) -> Arg {
-        let is_setting = GROUPS.iter().any(|it| argument.get_help_heading() == Some(it.title));
+        let is_setting =
+            GROUPS.iter().any(|group| argument.get_help_heading() == Some(group.title));
         if is_setting { argument.hide(true) } else { argument }
     }
 }
@@ -43,12 +45,15 @@ impl Flags {
 impl clap::FromArgMatches for Flags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let old = OLD.iter().filter(|old| matches!(old.place, NameKind::Flag | NameKind::Switch));
-        let names = table::all().filter_map(|it| it.flag).chain(old.map(|old| old.name));
-        let words = names.flat_map(|name| {
-            let texts = matches.get_many::<String>(name).unwrap_or_default();
-            texts.map(move |text| (name.to_owned(), text.clone()))
-        });
-        Ok(Self(words.collect()))
+        let names = table::all().filter_map(|setting| setting.flag).chain(old.map(|old| old.name));
+
+        let mut words = Words::new();
+        for name in names {
+            for text in matches.get_many::<String>(name).unwrap_or_default() {
+                words.push((name.to_owned(), text.clone()));
+            }
+        }
+        Ok(Self(words))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -59,14 +64,18 @@ impl clap::FromArgMatches for Flags {
 
 /// Whether the flag `word` takes the next argument as its value; `None` if it is not in the settings table.
 pub fn takes_next(word: &str) -> Option<bool> {
-    let name = word.strip_prefix("--");
-    let (name, value) = match name.and_then(|name| name.split_once('=')) {
-        Some((name, _)) => (Some(name), true),
-        None => (name, false),
-    };
-    let letter = |it: &Setting| it.short.is_some_and(|letter| word == format!("-{letter}"));
-    let setting = table::all().find(|it| name.is_some() && it.flag == name || letter(it))?;
-    Some(!value && setting.kind != Kind::Bool)
+    if let Some(long) = word.strip_prefix("--") {
+        let (name, has_value) = match long.split_once('=') {
+            Some((name, _)) => (name, true),
+            None => (long, false),
+        };
+        let setting = table::all().find(|setting| setting.flag == Some(name))?;
+        return Some(!has_value && setting.kind != Kind::Bool);
+    }
+
+    let setting = table::all()
+        .find(|setting| setting.short.is_some_and(|letter| word == format!("-{letter}")))?;
+    Some(setting.kind != Kind::Bool)
 }
 
 fn flag(name: &'static str, kind: Kind) -> Arg {
@@ -100,7 +109,9 @@ fn help_text(setting: &Setting) -> String {
     if !matches!(setting.default, "" | "false") {
         text += &format!(" [default: {}]", setting.default);
     }
-    if let Some(variable) = setting.variable.filter(|_| setting.flag.is_some()) {
+    if setting.flag.is_some()
+        && let Some(variable) = setting.variable
+    {
         text += &format!(" [{variable}]");
     }
     text

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::resolve::{Origin, Problem};
 use super::setting::{Empty, Kind, Setting};
-use super::table::{self, NameKind, OLD};
+use super::table::{self, NameKind, OLD, ObsoleteSetting};
 use crate::text::encoding::{self, DecodeError};
 use crate::text::yaml::{self, Entry, Node, Value};
 use crate::text::{MAX_FILE_BYTES, nearest, quote, read_file, words};
@@ -28,10 +28,12 @@ impl File {
     /// Reads a file. Errors are stored, and reported with those of flags and variables.
     pub fn read(path: &Path) -> Self {
         let name = path.display().to_string();
-        let extension = path.extension().and_then(|it| it.to_str()).unwrap_or_default();
+        let extension =
+            path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
         if !["json", "yaml", "yml"].contains(&extension.to_ascii_lowercase().as_str()) {
             return Self::refused(name, "the file name must end in .yaml, .yml or .json");
         }
+
         match read_file(path) {
             Ok(bytes) if bytes.len() > MAX_FILE_BYTES => Self::refused(name, "file too large"),
             Ok(bytes) => match encoding::text(&bytes) {
@@ -53,10 +55,11 @@ impl File {
                 return Self::refused(format!("{name}{line}"), &error.message);
             }
         };
+
         let mut file = Self::default();
         match &root.value {
             Value::Null => {}
-            Value::Map(entries) => file.take(name, "", entries),
+            Value::Map(entries) => file.add_entries(name, "", entries),
             _ => {
                 return Self::refused(name.to_owned(), "expected a map, e.g. `enableARP: true`");
             }
@@ -69,37 +72,31 @@ impl File {
         Self { problems, ..Self::default() }
     }
 
-    fn take(&mut self, name: &str, above: &str, entries: &[Entry]) {
+    /// `prefix` is the path of the map that holds the entries, with a final dot.
+    fn add_entries(&mut self, name: &str, prefix: &str, entries: &[Entry]) {
         for Entry { key, line, value } in entries {
-            let path = format!("{above}{key}");
-            let origin = format!("{name}, line {line}: {path}");
-            let is = |known: &str| known.eq_ignore_ascii_case(&path);
-            let inside = format!("{path}.").to_ascii_lowercase();
-            let by_key = table::all().find(|it| it.key.is_some_and(is));
-            // Also accept variable names, which users know from manifests.
-            let setting = by_key.or_else(|| table::all().find(|it| it.variable.is_some_and(is)));
-            if let Some(setting) = setting {
-                match text(setting.kind, value) {
-                    Ok(Some(text)) => {
-                        self.values.push(Line { setting: setting.name, text, place: origin });
-                    }
-                    Ok(None) => {}
-                    Err(message) => self.problems.push(Problem { place: origin, message }),
-                }
+            let path = format!("{prefix}{key}");
+            let place = format!("{name}, line {line}: {path}");
+
+            if let Some(setting) = setting_at(&path) {
+                self.add_value(setting, value, place);
             } else if let Value::Map(entries) = &value.value
-                && keys().any(|known| known.to_ascii_lowercase().starts_with(&inside))
+                && has_keys_under(&path)
             {
-                self.take(name, &format!("{path}."), entries);
-            } else if let Some(old) = OLD.iter().find(|it| it.place == NameKind::Key && is(it.name))
-            {
-                self.notices.push(format!("{origin}: {}", old.why));
+                self.add_entries(name, &format!("{path}."), entries);
+            } else if let Some(old) = obsolete_setting_at(&path) {
+                self.notices.push(format!("{place}: {}", old.why));
             } else {
-                let known: Vec<&str> = keys().collect();
-                let meant = nearest(&path, &known).map(|near| format!("; did you mean {near}?"));
-                let meant = meant.unwrap_or_default();
-                let shown = quote(&path);
-                self.notices.push(format!("{name}, line {line}: unknown key {shown}{meant}"));
+                self.notices.push(format!("{name}, line {line}: {}", unknown_key(&path)));
             }
+        }
+    }
+
+    fn add_value(&mut self, setting: &Setting, value: &Node, place: String) {
+        match text(setting.kind, value) {
+            Ok(Some(text)) => self.values.push(Line { setting: setting.name, text, place }),
+            Ok(None) => {}
+            Err(message) => self.problems.push(Problem { place, message }),
         }
     }
 
@@ -122,6 +119,31 @@ fn keys() -> impl Iterator<Item = &'static str> {
     table::all().filter_map(|setting| setting.key)
 }
 
+fn setting_at(path: &str) -> Option<&'static Setting> {
+    let is_path = |name: &str| name.eq_ignore_ascii_case(path);
+    let by_key = table::all().find(|setting| setting.key.is_some_and(is_path));
+    // Also accept variable names, which users know from manifests.
+    by_key.or_else(|| table::all().find(|setting| setting.variable.is_some_and(is_path)))
+}
+
+fn obsolete_setting_at(path: &str) -> Option<&'static ObsoleteSetting> {
+    OLD.iter().find(|old| old.place == NameKind::Key && old.name.eq_ignore_ascii_case(path))
+}
+
+fn has_keys_under(path: &str) -> bool {
+    let prefix = format!("{path}.").to_ascii_lowercase();
+    keys().any(|key| key.to_ascii_lowercase().starts_with(&prefix))
+}
+
+fn unknown_key(path: &str) -> String {
+    let known: Vec<&str> = keys().collect();
+    let shown = quote(path);
+    match nearest(path, &known) {
+        Some(near) => format!("unknown key {shown}; did you mean {near}?"),
+        None => format!("unknown key {shown}"),
+    }
+}
+
 /// Converts a YAML value to flag syntax; `None` for null.
 fn text(kind: Kind, node: &Node) -> Result<Option<String>, String> {
     Ok(Some(match &node.value {
@@ -131,10 +153,11 @@ fn text(kind: Kind, node: &Node) -> Result<Option<String>, String> {
             words?.join(",")
         }
         Value::Map(entries) if kind == Kind::Object => {
-            let pair =
-                |entry: &Entry| word(&entry.value).map(|text| (entry.key.clone(), text.into()));
-            let object: Result<serde_json::Map<_, _>, _> = entries.iter().map(pair).collect();
-            serde_json::Value::Object(object?).to_string()
+            let mut object = serde_json::Map::new();
+            for entry in entries {
+                object.insert(entry.key.clone(), word(&entry.value)?.into());
+            }
+            serde_json::Value::Object(object).to_string()
         }
         Value::Text(text) if kind == Kind::Bool => {
             words::yes_or_no(text).map_or_else(|| text.clone(), |value| value.to_string())
@@ -168,6 +191,7 @@ fn router(entries: &[Entry]) -> Result<String, String> {
             );
             return Err(format!("unknown key {}; {hint}", quote(key)));
         };
+
         words[index] = match (KEYS[index], &value.value) {
             ("options", Value::Map(options)) => router_options(options)?,
             (key, Value::Map(_)) => {
@@ -181,9 +205,9 @@ fn router(entries: &[Entry]) -> Result<String, String> {
         };
     }
 
-    if words[0].contains(':') && !words[0].starts_with('[') && !words[0].starts_with("unnumbered:")
-    {
-        words[0] = format!("[{}]", words[0]);
+    let address = &mut words[0];
+    if address.contains(':') && !address.starts_with('[') && !address.starts_with("unnumbered:") {
+        *address = format!("[{address}]");
     }
     Ok(words.join(":").trim_end_matches(':').to_owned())
 }

@@ -334,8 +334,9 @@ pub enum DnsMode {
 impl DnsMode {
     /// Picks the lowest addresses, so that all nodes agree regardless of DNS response order.
     pub fn choose(self, addresses: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
-        let lowest = |v4| addresses.iter().find(|it| it.is_ipv4() == v4).copied();
-        let (v4, v6) = (lowest(true), lowest(false));
+        let v4 = addresses.iter().copied().find(IpAddr::is_ipv4);
+        let v6 = addresses.iter().copied().find(IpAddr::is_ipv6);
+
         let chosen = match self {
             Self::First => [v4.or(v6), None],
             Self::Ipv4 => [v4, None],

@@ -31,6 +31,7 @@ pub fn page() -> String {
             page += &row(setting);
         }
     }
+
     page += "\n## Obsolete settings\n\nAccepted but ignored; the reason is logged.\n\n| flags, \
      variables and keys | reason |\n|---|---|\n";
     let mut reasons: Vec<&str> = OLD.iter().map(|old| old.why).collect();
@@ -45,15 +46,20 @@ pub fn page() -> String {
     page
 }
 
-fn row(setting: &Setting) -> String {
-    let code = |before: &str, name: Option<&str>| match name {
-        Some(name) => format!("`{before}{name}`"),
+/// A name as inline code; empty if there is none.
+fn code(prefix: &str, name: Option<&str>) -> String {
+    match name {
+        Some(name) => format!("`{prefix}{name}`"),
         None => String::new(),
-    };
+    }
+}
+
+fn row(setting: &Setting) -> String {
     let mut flag = code("--", setting.flag);
     if let Some(letter) = setting.short {
         let _ = write!(flag, ", `-{letter}`");
     }
+
     let names = setting.variable.iter().chain(setting.also);
     let variables = names.map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
     let default = match (setting.kind, setting.default) {
@@ -61,6 +67,7 @@ fn row(setting: &Setting) -> String {
         (Kind::Bool, default) => default.to_owned(),
         (_, default) => format!("`{default}`"),
     };
+
     let mut meaning = setting.does.to_owned();
     if let Some(history) = setting.history {
         let _ = write!(meaning, " ({history})");
@@ -74,5 +81,6 @@ fn row(setting: &Setting) -> String {
             let _ = write!(meaning, ". *No effect: {why}*");
         }
     }
+
     format!("| {flag} | {variables} | {} | {default} | {meaning} |\n", code("", setting.key))
 }

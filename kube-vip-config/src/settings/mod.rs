@@ -44,18 +44,22 @@ pub use table::{GROUPS, NameKind, OLD, ObsoleteSetting, all};
 
 /// Loads settings from the flags, the environment and the configuration file, if one is named.
 pub fn load(flags: &Flags) -> Settings {
-    let text = |word: std::ffi::OsString| word.to_string_lossy().into_owned();
-    let variables: Words = std::env::vars_os().map(|(name, it)| (text(name), text(it))).collect();
+    let variables: Words = std::env::vars_os()
+        .map(|(name, value)| {
+            (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
+        })
+        .collect();
     with_file(flags, &variables)
 }
 
 fn with_file(flags: &Flags, variables: &Words) -> Settings {
-    let named = resolve(&flags.0, variables, None);
-    let file = named.text("config_file");
-    if file.is_empty() {
-        return named;
+    let Flags(flags) = flags;
+    let without_file = resolve(flags, variables, None);
+    let path = without_file.text("config_file");
+    if path.is_empty() {
+        return without_file;
     }
-    resolve(&flags.0, variables, Some(&File::read(Path::new(file))))
+    resolve(flags, variables, Some(&File::read(Path::new(path))))
 }
 
 #[cfg(test)]

@@ -58,11 +58,12 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
     let variables = &without_repeated_names(variables);
     let mut settings = Settings { values: Vec::new(), notices: Vec::new(), problems: Vec::new() };
     for setting in table::all() {
-        let said = settings
-            .variable(setting, variables)
+        let given = settings
+            .read_variable(setting, variables)
             .or_else(|| flag(setting, flags))
             .or_else(|| file.and_then(|file| file.value(setting)));
-        let (text, origin) = said.unwrap_or_else(|| (setting.default.to_owned(), Origin::Default));
+        let (text, origin) = given.unwrap_or_else(|| (setting.default.to_owned(), Origin::Default));
+
         let mut value = Value { setting, text, origin };
         match canonical(setting.kind, &value.text) {
             Ok(text) => value.text = text,
@@ -73,8 +74,10 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
         }
         settings.values.push(value);
     }
+
     settings.derive_dhcp_mode();
     settings.derive_from_installation();
+
     settings.notices.extend(old_names(flags, variables));
     settings.notices.extend(mistyped(variables));
     settings.notices.extend(repeated_flags(flags));
@@ -89,10 +92,12 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
 /// last value or both; this splits them into two settings.
 fn without_repeated_names(variables: &Words) -> Words {
     const SWITCH: &str = "vip_loseleadership";
-    let seconds = |(name, text): &&(String, String)| {
+
+    let timeout = variables.iter().find(|(name, text)| {
         name == SWITCH && words::boolean(text).is_none() && text.parse::<u32>().is_ok()
-    };
-    let Some((_, seconds)) = variables.iter().find(seconds) else { return variables.clone() };
+    });
+    let Some((_, seconds)) = timeout else { return variables.clone() };
+
     let mut others: Words = variables.iter().filter(|(name, _)| name != SWITCH).cloned().collect();
     others.push((SWITCH.to_owned(), "true".to_owned()));
     others.push(("vip_loseleadership_timeout_seconds".to_owned(), seconds.clone()));
@@ -104,15 +109,27 @@ fn find<'a>(words: &'a Words, name: &str) -> Option<&'a str> {
     words.iter().find(|(known, _)| known == name).map(|(_, text)| text.as_str())
 }
 
+/// All values with this name.
+fn find_all<'a>(words: &'a Words, name: &str) -> Vec<&'a str> {
+    words.iter().filter(|(known, _)| known == name).map(|(_, text)| text.as_str()).collect()
+}
+
+fn is_set(words: &Words, name: &str) -> bool {
+    find(words, name).is_some_and(|text| !text.is_empty())
+}
+
 fn flag(setting: &Setting, flags: &Words) -> Option<(String, Origin)> {
     let name = setting.flag?;
-    let mut said = flags.iter().filter(|(known, _)| known == name).map(|(_, text)| text.as_str());
+    let texts = find_all(flags, name);
     let text = match setting.kind {
-        Kind::List => Some(said.collect::<Vec<_>>().join(",")),
+        Kind::List => texts.join(","),
         // The last occurrence wins, as in Go.
-        _ => said.next_back().map(ToOwned::to_owned),
+        _ => texts.last().copied()?.to_owned(),
     };
-    let text = text.filter(|text| !text.is_empty() || setting.empty != Empty::Unset)?;
+
+    if text.is_empty() && setting.empty == Empty::Unset {
+        return None;
+    }
     Some((text, Origin::Flag(name)))
 }
 
@@ -120,6 +137,7 @@ fn flag(setting: &Setting, flags: &Words) -> Option<(String, Origin)> {
 fn canonical(kind: Kind, text: &str) -> Result<String, String> {
     let text = text.trim();
     let shown = quote(text);
+
     match kind {
         Kind::Text => Ok(text.to_owned()),
         Kind::List => Ok(words::list(text).collect::<Vec<_>>().join(",")),
@@ -155,83 +173,96 @@ fn canonical(kind: Kind, text: &str) -> Result<String, String> {
 
 /// A warning for each obsolete flag or variable that is set.
 fn old_names(flags: &Words, variables: &Words) -> Vec<String> {
-    let said = |words: &Words, name| find(words, name).is_some_and(|text| !text.is_empty());
-    let line = |old: &table::ObsoleteSetting| match old.place {
-        NameKind::Variable if said(variables, old.name) => {
-            Some(format!("{}: {}", old.name, old.why))
-        }
-        NameKind::Flag | NameKind::Switch if said(flags, old.name) => {
-            Some(format!("--{}: {}", old.name, old.why))
-        }
-        _ => None,
-    };
-    OLD.iter().filter_map(line).collect()
+    OLD.iter()
+        .filter_map(|old| match old.place {
+            NameKind::Variable if is_set(variables, old.name) => {
+                Some(format!("{}: {}", old.name, old.why))
+            }
+            NameKind::Flag | NameKind::Switch if is_set(flags, old.name) => {
+                Some(format!("--{}: {}", old.name, old.why))
+            }
+            _ => None,
+        })
+        .collect()
 }
 
 /// A warning for each single-valued flag that is repeated with different values.
 fn repeated_flags(flags: &Words) -> Vec<String> {
-    let line = |setting: &Setting| {
-        let name = setting.flag.filter(|_| setting.kind != Kind::List)?;
-        let said = flags.iter().filter(|(known, _)| known == name).map(|(_, text)| text.as_str());
-        let said: Vec<&str> = said.collect();
-        let last = said.last()?;
-        let show = |text: &&str| if setting.secret { "***".to_owned() } else { quote(text) };
-        let all = || said.iter().map(show).collect::<Vec<_>>().join(", ");
-        let differs = said.iter().any(|text| text != last);
-        differs.then(|| {
-            format!("--{name}: given {} times ({}); using the last value", said.len(), all())
-        })
-    };
-    table::all().filter_map(line).collect()
+    table::all().filter_map(|setting| repeated_flag(setting, flags)).collect()
+}
+
+fn repeated_flag(setting: &Setting, flags: &Words) -> Option<String> {
+    if setting.kind == Kind::List {
+        return None;
+    }
+
+    let name = setting.flag?;
+    let texts = find_all(flags, name);
+    let last = texts.last()?;
+    if texts.iter().all(|text| text == last) {
+        return None;
+    }
+
+    let shown: Vec<String> = texts
+        .iter()
+        .map(|text| if setting.secret { "***".to_owned() } else { quote(text) })
+        .collect();
+    Some(format!(
+        "--{name}: given {} times ({}); using the last value",
+        texts.len(),
+        shown.join(", ")
+    ))
 }
 
 /// A warning for each unknown variable with a kube-vip prefix.
 fn mistyped(variables: &Words) -> Vec<String> {
     let old = OLD.iter().filter(|old| old.place == NameKind::Variable).map(|old| old.name);
-    let all = table::all().flat_map(|it| it.variable.iter().chain(it.also)).copied();
+    let all = table::all().flat_map(|setting| setting.variable.iter().chain(setting.also)).copied();
     let known: Vec<&str> = all.chain(old).collect();
-    let ours =
-        |name: &str| ["vip_", "cp_", "svc_", "lb_", "bgp_"].iter().any(|it| name.starts_with(it));
-    let line = |(name, _): &(String, String)| {
-        if known.contains(&name.as_str()) || !ours(name) {
-            return None;
-        }
-        let hint = match nearest(name, &known) {
-            Some(meant) => format!("did you mean {meant}?"),
-            // Other software also uses prefixes such as `lb_`.
-            None if !name.starts_with("vip_") => return None,
-            None => "`kube-vip check --all` lists all settings".to_owned(),
-        };
-        Some(format!("{name}: unknown variable; {hint}"))
+    variables.iter().filter_map(|(name, _)| mistyped_variable(name, &known)).collect()
+}
+
+fn mistyped_variable(name: &str, known: &[&str]) -> Option<String> {
+    let has_our_prefix =
+        ["vip_", "cp_", "svc_", "lb_", "bgp_"].iter().any(|prefix| name.starts_with(prefix));
+    if known.contains(&name) || !has_our_prefix {
+        return None;
+    }
+
+    let hint = match nearest(name, known) {
+        Some(meant) => format!("did you mean {meant}?"),
+        // Other software also uses prefixes such as `lb_`.
+        None if !name.starts_with("vip_") => return None,
+        None => "`kube-vip check --all` lists all settings".to_owned(),
     };
-    variables.iter().filter_map(line).collect()
+    Some(format!("{name}: unknown variable; {hint}"))
 }
 
 impl Settings {
-    fn variable(&mut self, setting: &Setting, variables: &Words) -> Option<(String, Origin)> {
-        let names = setting.variable.iter().chain(setting.also);
-        let said = |name: &&'static str| {
+    fn read_variable(&mut self, setting: &Setting, variables: &Words) -> Option<(String, Origin)> {
+        let mut names = setting.variable.iter().chain(setting.also).copied();
+        let (text, origin) = names.find_map(|name| {
             let text = find(variables, name)?;
             let counts = !text.is_empty() || setting.empty == Empty::Counts;
             counts.then(|| (text.to_owned(), Origin::Variable(name)))
-        };
-        let found = names.into_iter().find_map(said)?;
+        })?;
+
         if let Some(gate) = setting.gate
-            && find(variables, gate).is_none_or(str::is_empty)
+            && !is_set(variables, gate)
         {
-            if found.0 != setting.default {
+            if text != setting.default {
                 let name = setting.name;
                 self.notices.push(format!("{name}: ignored unless {gate} is also set"));
             }
             return None;
         }
-        Some(found)
+        Some((text, origin))
     }
 
     /// Defaults `dhcp_mode` to `dns_mode`.
     fn derive_dhcp_mode(&mut self) {
         let family = self.text("dns_mode").to_owned();
-        if let Some(value) = self.values.iter_mut().find(|it| it.setting.name == "dhcp_mode")
+        if let Some(value) = self.values.iter_mut().find(|value| value.setting.name == "dhcp_mode")
             && value.origin == Origin::Default
             && family != "first"
         {

@@ -73,31 +73,33 @@ impl OtherFamily {
 pub fn routers(text: &str, usual: OtherFamily) -> Result<Vec<Router>, Vec<String>> {
     let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
     let lines = lines.filter(|line| !line.trim().starts_with('#'));
-    let (mut found, mut problems) = (Vec::<Router>::new(), Vec::new());
-    for (index, entry) in lines.flat_map(words::list).enumerate() {
-        let is_twice = |new: &Router| found.iter().any(|it| it.is_at(new) && it.nodes == new.nodes);
+
+    let mut found: Vec<Router> = Vec::new();
+    let mut problems = Vec::new();
+    for (entry, number) in lines.flat_map(words::list).zip(1_usize..) {
         match router(entry, usual) {
-            Ok(new) if is_twice(&new) => {
-                problems.push(format!(
-                    "router {}: {} is listed twice; remove one",
-                    index + 1,
-                    new.address
-                ));
+            Ok(new) if found.iter().any(|old| old.is_at(&new) && old.nodes == new.nodes) => {
+                problems
+                    .push(format!("router {number}: {} is listed twice; remove one", new.address));
             }
             Ok(new) => found.push(new),
-            Err(why) => problems.push(format!("router {}: {why}", index + 1)),
+            Err(why) => problems.push(format!("router {number}: {why}")),
         }
     }
+
     if problems.is_empty() { Ok(found) } else { Err(problems) }
 }
 
 fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
     let (address, rest) = split_address(entry)?;
     // Go kube-vip v0.9 and v1.0 put options after a slash, and have no port field.
-    let (rest, slashed) =
-        rest.find("/mpbgp_").map_or((rest, ""), |at| (&rest[..at], &rest[at + 1..]));
+    let (rest, slashed) = match rest.find("/mpbgp_") {
+        Some(slash) => (&rest[..slash], &rest[slash + 1..]),
+        None => (rest, ""),
+    };
     let mut fields = rest.splitn(5, ':');
     let [asn, password, multihop, port, rest] = [(); 5].map(|()| fields.next().unwrap_or_default());
+
     let remote_as = match (asn.trim(), &address) {
         ("" | "0", RouterAddress::Unnumbered(_)) => None,
         ("", RouterAddress::Numbered(_)) => {
@@ -105,32 +107,40 @@ fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
         }
         (asn, _) => Some(system(asn).map_err(|why| format!("AS: {why}"))?),
     };
+
     let mut router = Router::new(address, remote_as);
     router.password = Password::new(password.as_bytes())?;
     if !multihop.trim().is_empty() {
         let why = "MULTIHOP is invalid: expected true or false; a password cannot contain a colon";
-        router.ttl = words::boolean(multihop.trim()).ok_or(why)?.then_some(Router::MULTIHOP_TTL);
+        let is_multihop = words::boolean(multihop.trim()).ok_or(why)?;
+        router.ttl = is_multihop.then_some(Router::MULTIHOP_TTL);
     }
     if !port.trim().is_empty() {
         router.port = parse_in_range(port, 1, 65535).map_err(|why| format!("PORT: {why}"))? as u16;
     }
-    // Options may contain colons too, in communities and IPv6 addresses.
-    let is_bfd = |(options, last): &(&str, &str)| {
-        !last.contains('=')
-            && (last.contains(';')
-                || matches!(*last, "true" | "false")
-                || options.is_empty()
-                || last.is_empty() && !options.ends_with(':'))
-    };
-    let (options, timers) = rest.rsplit_once(':').filter(is_bfd).unwrap_or((rest, ""));
-    for option in options.split(';').chain(slashed.split(';')).filter(|it| !it.trim().is_empty()) {
+
+    let (options, timers) = split_bfd(rest);
+    for option in
+        options.split(';').chain(slashed.split(';')).filter(|option| !option.trim().is_empty())
+    {
         set_option(&mut router, &mut other, option)?;
     }
+
     router.bfd = bfd(timers).map_err(|why| format!("BFD: {why}"))?;
     if router.passive && matches!(router.address, RouterAddress::Unnumbered(_)) {
         return Err("passive: not supported for unnumbered peers".to_owned());
     }
     Ok(other.apply(router))
+}
+
+/// Splits `OPTIONS:BFD`. Options may contain colons too, in communities and IPv6 addresses.
+fn split_bfd(text: &str) -> (&str, &str) {
+    let Some((options, last)) = text.rsplit_once(':') else { return (text, "") };
+
+    let is_option = last.contains('=');
+    let looks_like_bfd = last.contains(';') || matches!(last, "true" | "false");
+    let has_empty_field = options.is_empty() || last.is_empty() && !options.ends_with(':');
+    if !is_option && (looks_like_bfd || has_empty_field) { (options, last) } else { (text, "") }
 }
 
 /// Splits an entry into its address and the remaining fields.
@@ -142,6 +152,7 @@ fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
             rest.strip_prefix(':').unwrap_or(rest),
         ));
     }
+
     let (first, rest) = entry.split_once(':').unwrap_or((entry, ""));
     if first.trim().eq_ignore_ascii_case("unnumbered") {
         let (interface, rest) = rest.split_once(':').unwrap_or((rest, ""));
@@ -150,6 +161,7 @@ fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
             name => Ok((RouterAddress::Unnumbered(name.to_owned()), rest)),
         };
     }
+
     if first.len() <= 4 && first.chars().all(|c| c.is_ascii_hexdigit()) && rest.contains(':') {
         return Err("an IPv6 address needs brackets, like [fd00::1]:65000".to_owned());
     }
@@ -176,30 +188,38 @@ pub fn system(text: &str) -> Result<u32, String> {
 
 fn set_option(router: &mut Router, other: &mut OtherFamily, option: &str) -> Result<(), String> {
     let (written, text) = option.split_once('=').unwrap_or((option, ""));
-    let (key, text) = (written.trim().to_ascii_lowercase(), text.trim());
-    let mut set = || {
-        match key.as_str() {
-            "communities" => router.attributes.communities = Community::list(text)?,
-            "local_pref" => router.attributes.local_pref = Some(parse_in_range(text, 0, u32::MAX)?),
-            "med" => router.attributes.med = Some(parse_in_range(text, 0, u32::MAX)?),
-            "nodes" => {
-                router.nodes =
-                    text.split_whitespace().map(parse_label_term).collect::<Result<_, _>>()?;
-            }
-            "passive" => router.passive = switch(text)?,
-            "ttl" => router.ttl = Some(parse_in_range(text, 1, 255)? as u8),
-            _ => other.set(&key, text)?,
-        }
-        Ok(())
-    };
+    let key = written.trim().to_ascii_lowercase();
     if OPTIONS.contains(&key.as_str()) {
-        return set().map_err(|why: String| format!("{key}: {why}"));
+        return set_known_option(router, other, &key, text.trim())
+            .map_err(|why| format!("{key}: {why}"));
     }
-    let hint = nearest(&key, &OPTIONS).map_or_else(
-        || format!("expected one of {}", OPTIONS.join(", ")),
-        |meant| format!("did you mean {meant}?"),
-    );
+
+    let hint = match nearest(&key, &OPTIONS) {
+        Some(meant) => format!("did you mean {meant}?"),
+        None => format!("expected one of {}", OPTIONS.join(", ")),
+    };
     Err(format!("unknown option {}; {hint}", quote(written.trim())))
+}
+
+fn set_known_option(
+    router: &mut Router,
+    other: &mut OtherFamily,
+    key: &str,
+    text: &str,
+) -> Result<(), String> {
+    match key {
+        "communities" => router.attributes.communities = Community::list(text)?,
+        "local_pref" => router.attributes.local_pref = Some(parse_in_range(text, 0, u32::MAX)?),
+        "med" => router.attributes.med = Some(parse_in_range(text, 0, u32::MAX)?),
+        "nodes" => {
+            router.nodes =
+                text.split_whitespace().map(parse_label_term).collect::<Result<_, _>>()?;
+        }
+        "passive" => router.passive = switch(text)?,
+        "ttl" => router.ttl = Some(parse_in_range(text, 1, 255)? as u8),
+        _ => other.set(key, text)?,
+    }
+    Ok(())
 }
 
 fn parse_label_term(text: &str) -> Result<LabelTerm, String> {
@@ -209,8 +229,9 @@ fn parse_label_term(text: &str) -> Result<LabelTerm, String> {
         }
         None => (text.trim_start_matches('!'), None, text.starts_with('!')),
     };
-    let fits = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-    if key.is_empty() || !key.chars().chain(value.unwrap_or_default().chars()).all(fits) {
+
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+    if key.is_empty() || !key.chars().chain(value.unwrap_or_default().chars()).all(is_allowed) {
         return Err(format!(
             "{} is invalid: expected key, !key, key=value or key!=value",
             quote(text)
@@ -232,24 +253,29 @@ fn bfd(text: &str) -> Result<Option<Timers>, String> {
             ));
         }
     };
+
     if enable.is_empty() || !switch(enable)? {
         return Ok(None);
     }
+
     let mut timers = Timers::default();
-    for (text, time, name) in
-        [(receive, &mut timers.receive, "receive"), (transmit, &mut timers.transmit, "transmit")]
-    {
-        if !text.is_empty() {
-            let number = parse_in_range(text, 10, 60_000)
-                .map_err(|why| format!("{name} interval: {why}"))?;
-            *time = Duration::from_millis(number.into());
-        }
+    if !receive.is_empty() {
+        timers.receive = bfd_interval("receive", receive)?;
+    }
+    if !transmit.is_empty() {
+        timers.transmit = bfd_interval("transmit", transmit)?;
     }
     if !multiplier.is_empty() {
         timers.multiplier =
             parse_in_range(multiplier, 1, 255).map_err(|why| format!("multiplier: {why}"))? as u8;
     }
     Ok(Some(timers))
+}
+
+fn bfd_interval(name: &str, text: &str) -> Result<Duration, String> {
+    let milliseconds =
+        parse_in_range(text, 10, 60_000).map_err(|why| format!("{name} interval: {why}"))?;
+    Ok(Duration::from_millis(milliseconds.into()))
 }
 
 fn switch(text: &str) -> Result<bool, String> {

@@ -22,15 +22,14 @@ pub(crate) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
         [0xfe, 0xff, rest @ ..] => units(rest, u16::from_be_bytes),
         _ => return utf8(bytes).map(Cow::Borrowed),
     };
+
     let mut text = String::with_capacity(bytes.len() / 2);
-    for read in char::decode_utf16(units) {
-        match read {
-            Ok(read) => text.push(read),
-            Err(_) => {
-                let message = "invalid UTF-16; save the file as UTF-8".to_owned();
-                return Err(DecodeError { line: line_after(text.as_bytes()), message });
-            }
-        }
+    for character in char::decode_utf16(units) {
+        let Ok(character) = character else {
+            let message = "invalid UTF-16; save the file as UTF-8".to_owned();
+            return Err(DecodeError { line: line_after(text.as_bytes()), message });
+        };
+        text.push(character);
     }
     Ok(Cow::Owned(text))
 }

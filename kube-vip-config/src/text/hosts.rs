@@ -23,21 +23,22 @@ impl<'a> PeerSpec<'a> {
 /// `address`, `address:port`, `[address]`, `[address]:port`.
 pub(crate) fn address_and_port(text: &str) -> Option<(&str, Option<&str>)> {
     let (address, port) = match text.strip_prefix('[') {
-        Some(rest) => {
-            let (address, rest) = rest.split_once(']')?;
-            (address, if rest.is_empty() { None } else { Some(rest.strip_prefix(':')?) })
-        }
+        Some(rest) => match rest.split_once(']')? {
+            (address, "") => (address, None),
+            (address, rest) => (address, Some(rest.strip_prefix(':')?)),
+        },
         None => match text.split_once(':') {
             Some((address, port)) => (address, Some(port)),
             None => (text, None),
         },
     };
-    let whole = !address.is_empty() && !port.is_some_and(|it| it.is_empty() || it.contains(':'));
-    whole.then_some((address, port))
+
+    let has_invalid_port = port.is_some_and(|port| port.is_empty() || port.contains(':'));
+    (!address.is_empty() && !has_invalid_port).then_some((address, port))
 }
 
-/// The first syntax error in a peer list. With `one`, the list must name a single host.
-pub(crate) fn peer_list_error(text: &str, one: bool) -> Option<String> {
+/// The first syntax error in a peer list. The list for the local host must name a single host.
+pub(crate) fn peer_list_error(text: &str, is_local: bool) -> Option<String> {
     let mut ports = BTreeMap::new();
     for word in words::list(text) {
         let Some(PeerSpec { id, port, .. }) = PeerSpec::parse(word) else {
@@ -52,24 +53,25 @@ pub(crate) fn peer_list_error(text: &str, one: bool) -> Option<String> {
             return Some(format!("{shown} has two ports; use one port for all its addresses"));
         }
     }
-    (one && ports.len() > 1).then(|| "names several hosts; specify only the local host".to_owned())
+
+    (is_local && ports.len() > 1)
+        .then(|| "names several hosts; specify only the local host".to_owned())
 }
 
 /// Parses `IP:PORT`, or `:PORT` for all addresses.
 pub(crate) fn listen_address(text: &str) -> Option<SocketAddr> {
-    let everywhere = text.strip_prefix(':').and_then(|port| port.parse().ok());
-    let everywhere = everywhere.map(|port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port));
-    everywhere.or_else(|| text.parse().ok()).filter(|address| address.port() > 0)
+    let address = match text.strip_prefix(':') {
+        Some(port) => SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port.parse().ok()?),
+        None => text.parse().ok()?,
+    };
+    (address.port() > 0).then_some(address)
 }
 
 /// Whether `text` is plausibly a DNS name rather than a malformed IP address.
 pub fn looks_like_a_name(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-    text.chars().all(allowed)
-        && text
-            .rsplit('.')
-            .next()
-            .is_some_and(|top| top.contains(|c: char| c.is_ascii_alphabetic()))
+    let last_label = text.rsplit('.').next().unwrap_or_default();
+    text.chars().all(allowed) && last_label.contains(|c: char| c.is_ascii_alphabetic())
 }
 
 /// Whether a name fits in a DNS message (RFC 1035 §2.3.4).

@@ -17,9 +17,10 @@ pub fn yes_or_no(text: &str) -> Option<bool> {
 
 /// Replaces control characters, so that user input cannot inject newlines or terminal escapes.
 pub fn printable(text: &str) -> Cow<'_, str> {
-    match text.contains(char::is_control) {
-        false => text.into(),
-        true => text.replace(char::is_control, "\u{fffd}").into(),
+    if text.contains(char::is_control) {
+        text.replace(char::is_control, "\u{fffd}").into()
+    } else {
+        text.into()
     }
 }
 
@@ -31,8 +32,12 @@ pub fn list(text: &str) -> impl Iterator<Item = &str> {
 /// Parses a CIDR or a single address.
 pub fn network(text: &str) -> Option<IpNet> {
     let text = text.trim();
-    let network = text.parse::<IpNet>().ok().map(|it| it.trunc());
-    network.or_else(|| Some(text.parse::<IpAddr>().ok()?.to_canonical().into()))
+    if let Ok(network) = text.parse::<IpNet>() {
+        return Some(network.trunc());
+    }
+
+    let address: IpAddr = text.parse().ok()?;
+    Some(address.to_canonical().into())
 }
 
 /// Parses like Go's `time.ParseDuration` (`300ms`, `1.5s`, `1h30m`, `0`), rounding down to milliseconds.
@@ -41,27 +46,31 @@ pub fn milliseconds(text: &str) -> Option<u64> {
     if rest == "0" {
         return Some(0);
     }
+
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let mut total = 0.0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..digits].parse().ok()?;
-        let unit = &rest[digits..];
-        let unit =
-            &unit[..unit.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(unit.len())];
-        total += number
-            * match unit {
-                "ns" => 1e-6,
-                "us" | "µs" | "μs" => 1e-3,
-                "ms" => 1.0,
-                "s" => 1e3,
-                "m" => 60e3,
-                "h" => 3600e3,
-                _ => return None,
-            };
-        rest = &rest[digits + unit.len()..];
+        let (number, after_number) = rest.split_at(rest.find(|c| !is_numeric(c))?);
+        let (unit, after_unit) =
+            after_number.split_at(after_number.find(is_numeric).unwrap_or(after_number.len()));
+        total += number.parse::<f64>().ok()? * milliseconds_per(unit)?;
+        rest = after_unit;
     }
+
     // Limit to about a century, well within the millisecond precision of `f64`.
     (!text.trim().is_empty() && total < 3.2e12).then_some(total as u64)
+}
+
+fn milliseconds_per(unit: &str) -> Option<f64> {
+    match unit {
+        "ns" => Some(1e-6),
+        "us" | "µs" | "μs" => Some(1e-3),
+        "ms" => Some(1.0),
+        "s" => Some(1e3),
+        "m" => Some(60e3),
+        "h" => Some(3600e3),
+        _ => None,
+    }
 }
 
 /// Joins the first `limit` items with commas, and counts the others.

@@ -65,21 +65,23 @@ pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
         strict_booleans: true,
         with_snippet: false,
     };
+
     serde_saphyr::from_str_with_options(text, options).map_err(|error| {
         let error = error.without_snippet();
-        let line = error.location().map(|at| at.line()).filter(|line| *line > 0);
+        let line = error.location().map(|location| location.line()).filter(|line| *line > 0);
         SyntaxError { line, message: reword(&error.to_string()) }
     })
 }
 
 /// Rewrites a YAML library error for users, without references to the library's options.
 fn reword(message: &str) -> String {
-    let has = |part: &str| message.contains(part);
     if let Some(rest) = message.strip_prefix("duplicate mapping key: ") {
         let key = rest.split(',').next().unwrap_or(rest);
         return format!("the key {} appears twice; remove one of them", quote(key));
     }
-    let words = if has("Documents {") || has("multiple documents") {
+
+    let has = |part: &str| message.contains(part);
+    let reworded = if has("Documents {") || has("multiple documents") {
         "there is a second document (---); keep one"
     } else if has("Depth {") || has("recursion limit") {
         "lists and maps are nested too deep"
@@ -104,7 +106,7 @@ fn reword(message: &str) -> String {
             message.split_whitespace().collect::<Vec<_>>().join(" ")
         );
     };
-    words.to_owned()
+    reworded.to_owned()
 }
 
 impl Entry {

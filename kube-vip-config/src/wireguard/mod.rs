@@ -62,36 +62,54 @@ pub fn parse(bytes: &[u8], reserved: &[(IpNet, String)]) -> (Vec<Tunnel>, Vec<St
 #[doc(hidden)]
 pub fn parse_secret(bytes: &[u8], reserved: &[(IpNet, String)]) -> Secret {
     let mut secret = Secret::default();
-    let Secret { tunnels, options, errors, warnings } = &mut secret;
-    for entry in entries(bytes).map_err(|error| errors.push(error)).unwrap_or_default() {
+    let entries = match entries(bytes) {
+        Ok(entries) => entries,
+        Err(error) => {
+            secret.errors.push(error);
+            return secret;
+        }
+    };
+
+    for entry in entries {
         let Entry { key: name, line, .. } = &entry;
         if !is_interface_name(name) {
-            errors.push(format!(
+            secret.errors.push(format!(
                 "line {line}: invalid interface name; use up to 15 letters, digits, dots, dashes and underscores"
             ));
             continue;
         }
-        match tunnel(&entry).and_then(|it| check(&it.0, tunnels, reserved).map(|()| it)) {
-            Ok((tunnel, mut own)) => {
-                let is_free = |mark: &u8| options.values().all(|other| other.mark != *mark);
-                own.mark =
-                    TunnelOptions::marks(tunnel.listen_port).find(is_free).unwrap_or(own.mark);
-                options.insert(tunnel.vip.addr(), own);
-                tunnels.push(tunnel);
-            }
-            Err(error) => errors.push(format!("tunnel {name} (line {line}): {error}")),
+
+        if let Err(error) = secret.add_tunnel(&entry, reserved) {
+            secret.errors.push(format!("tunnel {name} (line {line}): {error}"));
         }
-        warnings.extend(unknown_field(&entry));
+        secret.warnings.extend(unknown_field(&entry));
     }
     secret
 }
 
+impl Secret {
+    fn add_tunnel(&mut self, entry: &Entry, reserved: &[(IpNet, String)]) -> Result<(), String> {
+        let (tunnel, mut options) = tunnel(entry)?;
+        check(&tunnel, &self.tunnels, reserved)?;
+
+        let is_free = |mark: &u8| self.options.values().all(|other| other.mark != *mark);
+        if let Some(mark) = TunnelOptions::marks(tunnel.listen_port).find(is_free) {
+            options.mark = mark;
+        }
+
+        self.options.insert(tunnel.vip.addr(), options);
+        self.tunnels.push(tunnel);
+        Ok(())
+    }
+}
+
 fn unknown_field(tunnel: &Entry) -> Option<String> {
-    let Value::Map(all) = &tunnel.value.value else { return None };
+    let Value::Map(fields) = &tunnel.value.value else { return None };
     let Entry { key, line, .. } =
-        all.iter().find(|field| !FIELDS.iter().any(|name| field.is(name)))?;
+        fields.iter().find(|field| !FIELDS.iter().any(|name| field.is(name)))?;
+
     let is_word =
-        key.len() < 32 && key.chars().all(|it| it.is_ascii_alphabetic() || "-_".contains(it));
+        key.len() < 32 && key.chars().all(|c| c.is_ascii_alphabetic() || "-_".contains(c));
     let shown = if is_word { format!(" {key}") } else { String::new() };
     let remedy = nearest(key, &FIELDS)
         .map_or_else(|| "remove it".to_owned(), |name| format!("did you mean {name}?"));
@@ -100,93 +118,102 @@ fn unknown_field(tunnel: &Entry) -> Option<String> {
 
 fn entries(bytes: &[u8]) -> Result<Vec<Entry>, String> {
     let text = decode(bytes).ok_or("invalid text encoding; use UTF-8")?;
-    let root = yaml::parse(&text).map_err(|error| {
-        if let Some(index) =
-            text.lines().position(|it| it.contains('\u{a0}') || it.starts_with("```"))
-        {
-            return format!(
-                "invalid YAML: line {} has a no-break space or a Markdown fence",
-                index + 1
-            );
-        }
-        let place = error.line.map(|line| format!(" at line {line}")).unwrap_or_default();
-        format!("invalid YAML{place}; check for tabs, repeated keys and an unquoted [IPv6]:PORT")
-    })?;
+    let root = yaml::parse(&text).map_err(|error| syntax_error(&text, error.line))?;
+
     match root.value {
         Value::Map(all) if all.len() > MAX_TUNNELS => {
             Err(format!("more than {MAX_TUNNELS} tunnels; let Services share addresses"))
         }
-        Value::Map(all) if all.iter().any(|it| matches!(it.value.value, Value::Map(_))) => Ok(all),
+        Value::Map(all) if all.iter().any(|entry| matches!(entry.value.value, Value::Map(_))) => {
+            Ok(all)
+        }
         _ => Err("no tunnels; write an interface name like `wg0:`, with its fields below".into()),
     }
+}
+
+fn syntax_error(text: &str, line: Option<u64>) -> String {
+    if let Some(index) =
+        text.lines().position(|line| line.contains('\u{a0}') || line.starts_with("```"))
+    {
+        return format!(
+            "invalid YAML: line {} has a no-break space or a Markdown fence",
+            index + 1
+        );
+    }
+
+    let place = line.map(|line| format!(" at line {line}")).unwrap_or_default();
+    format!("invalid YAML{place}; check for tabs, repeated keys and an unquoted [IPv6]:PORT")
 }
 
 fn is_interface_name(name: &str) -> bool {
     (1..16).contains(&name.len())
         && !name.starts_with('.')
-        && name.chars().all(|it| it.is_ascii_alphanumeric() || "._-".contains(it))
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
 fn tunnel(entry: &Entry) -> Result<(Tunnel, TunnelOptions), String> {
-    let Value::Map(all) = &entry.value.value else {
+    let Value::Map(fields) = &entry.value.value else {
         return Err("expected its fields, indented below it".to_owned());
     };
-    let vip = field(all, "vip", "a unicast address like 10.0.0.100/24", vip)?;
-    let private_key = field(all, "privateKey", "the 44 characters from `wg genkey`", key)?;
-    let peer_public_key = field(all, "peerPublicKey", "the 44 characters from `wg pubkey`", key)?;
-    let peer = field(all, "peerEndpoint", "HOST:PORT or \"[IPv6]:PORT\"", peer)?;
+
+    let vip = field(fields, "vip", "a unicast address like 10.0.0.100/24", vip)?;
+    let private_key = field(fields, "privateKey", "the 44 characters from `wg genkey`", key)?;
+    let peer_public_key =
+        field(fields, "peerPublicKey", "the 44 characters from `wg pubkey`", key)?;
+    let (hub, hub_port) = field(fields, "peerEndpoint", "HOST:PORT or \"[IPv6]:PORT\"", peer)?;
     let expected = format!("1 to {MAX_ALLOWED_IPS} client networks of the VIP's IP family");
+    let allowed_ips = field(fields, "allowedIPs", &expected, |value| networks(value, vip.addr()))?;
+    let listen_port =
+        field(fields, "listenPort", "a port from 1 to 65535, except 253 to 255", port)?;
+
     let tunnel = Tunnel {
         name: entry.key.clone(),
         vip,
         private_key,
         peer_public_key,
-        endpoint: peer.0.parse().ok().map(|address| SocketAddr::new(address, peer.1)),
-        peer,
-        allowed_ips: field(all, "allowedIPs", &expected, |it| networks(it, vip.addr()))?,
-        listen_port: field(all, "listenPort", "a port from 1 to 65535, except 253 to 255", port)?,
+        endpoint: hub.parse().ok().map(|address| SocketAddr::new(address, hub_port)),
+        peer: (hub, hub_port),
+        allowed_ips,
+        listen_port,
     };
-    options(all, &tunnel).map(|options| (tunnel, options))
+    let options = options(fields, &tunnel)?;
+    Ok((tunnel, options))
 }
 
-fn options(all: &[Entry], tunnel: &Tunnel) -> Result<TunnelOptions, String> {
+fn options(fields: &[Entry], tunnel: &Tunnel) -> Result<TunnelOptions, String> {
     let defaults = TunnelOptions::new(tunnel.listen_port);
     // RFC 791 §3.1 and RFC 8200 §5.
     let min_mtu = if tunnel.vip.addr().is_ipv4() { 576 } else { 1280 };
     let mtu = |value: &Value| number(value).filter(|mtu| (min_mtu..=9000).contains(mtu));
-    let keepalive = |value: &Value| match number(value) {
-        Some(0) => Some(MAX_KEEPALIVE),
-        Some(seconds) => Some(seconds.min(MAX_KEEPALIVE)),
-        None => (!switch(value)?).then_some(MAX_KEEPALIVE),
-    };
+
     Ok(TunnelOptions {
-        preshared_key: optional(all, "presharedKey", "the 44 characters from `wg genpsk`", key)?,
-        keepalive: optional(all, "persistentKeepalive", "seconds, like 25", keepalive)?
+        preshared_key: optional(fields, "presharedKey", "the 44 characters from `wg genpsk`", key)?,
+        keepalive: optional(fields, "persistentKeepalive", "seconds, like 25", keepalive)?
             .unwrap_or(defaults.keepalive),
-        mtu: optional(all, "mtu", &format!("{min_mtu} to 9000"), mtu)?.unwrap_or(defaults.mtu),
-        host_ports: optional(all, "hostPorts", "true or false", switch)?
+        mtu: optional(fields, "mtu", &format!("{min_mtu} to 9000"), mtu)?.unwrap_or(defaults.mtu),
+        host_ports: optional(fields, "hostPorts", "true or false", switch)?
             .unwrap_or(defaults.host_ports),
         ..defaults
     })
 }
 
 fn field<T>(
-    all: &[Entry],
+    fields: &[Entry],
     name: &str,
     expected: &str,
     read: impl FnOnce(&Value) -> Option<T>,
 ) -> Result<T, String> {
-    optional(all, name, expected, read)?
+    optional(fields, name, expected, read)?
         .ok_or_else(|| format!("missing {name}; expected {expected}"))
 }
 
 fn optional<T>(
-    all: &[Entry],
+    fields: &[Entry],
     name: &str,
     expected: &str,
     read: impl FnOnce(&Value) -> Option<T>,
 ) -> Result<Option<T>, String> {
-    match all.iter().find(|it| it.is(name)).map(|it| &it.value.value) {
+    match fields.iter().find(|field| field.is(name)).map(|field| &field.value.value) {
         None | Some(Value::Null) => Ok(None),
         Some(value) if text(value) == Some("") => Ok(None),
         Some(value) => {
@@ -199,6 +226,15 @@ fn number(value: &Value) -> Option<u16> {
     match value {
         Value::Int(number) => u16::try_from(*number).ok(),
         value => text(value)?.parse().ok(),
+    }
+}
+
+fn keepalive(value: &Value) -> Option<u16> {
+    match number(value) {
+        Some(0) => Some(MAX_KEEPALIVE),
+        Some(seconds) => Some(seconds.min(MAX_KEEPALIVE)),
+        None if switch(value) == Some(false) => Some(MAX_KEEPALIVE),
+        None => None,
     }
 }
 
@@ -245,12 +281,13 @@ fn peer(value: &Value) -> Option<(String, u16)> {
 /// A list, or a comma-separated text as in `wg`'s files.
 fn networks(value: &Value, vip: IpAddr) -> Option<BTreeSet<IpNet>> {
     let texts = match value {
-        Value::List(all) => all.iter().map(|it| text(&it.value)).collect::<Option<_>>()?,
+        Value::List(all) => all.iter().map(|item| text(&item.value)).collect::<Option<_>>()?,
         value => vec![text(value)?],
     };
+
     let all = texts.into_iter().flat_map(words::list).map(words::network);
     let mut all = all.collect::<Option<BTreeSet<_>>>()?;
-    all.retain(|it| it.addr().is_ipv4() == vip.is_ipv4());
+    all.retain(|network| network.addr().is_ipv4() == vip.is_ipv4());
     (1..=MAX_ALLOWED_IPS).contains(&all.len()).then_some(all)
 }
 
@@ -264,20 +301,24 @@ fn check(tunnel: &Tunnel, others: &[Tunnel], reserved: &[(IpNet, String)]) -> Re
     if tunnel.private_key == tunnel.peer_public_key {
         return Err("peerPublicKey equals privateKey; use the hub's public key".to_owned());
     }
-    let hub = tunnel.endpoint.map(|it| (IpNet::from(it.ip()), "its peerEndpoint".to_owned()));
+
+    let hub =
+        tunnel.endpoint.map(|endpoint| (IpNet::from(endpoint.ip()), "its peerEndpoint".to_owned()));
     let mut reserved = reserved.iter().chain(&hub);
-    if let Some((network, what)) = reserved.find(|(it, _)| it.contains(vip) || vip.contains(it)) {
+    if let Some((network, what)) =
+        reserved.find(|(network, _)| network.contains(vip) || vip.contains(network))
+    {
         return Err(format!(
             "vip {vip} overlaps {network}, {what}; use a longer prefix or another network"
         ));
     }
-    let session = |it: &Tunnel| (it.private_key, it.peer_public_key, it.peer.clone());
+
     for other in others {
         let shared = if other.vip.addr() == vip.addr() {
             format!("vip {}", vip.addr())
         } else if other.listen_port == *listen_port {
             format!("listenPort {listen_port}")
-        } else if session(other) == session(tunnel) {
+        } else if has_same_session(other, tunnel) {
             "this privateKey at the same hub".to_owned()
         } else {
             continue;
@@ -285,4 +326,10 @@ fn check(tunnel: &Tunnel, others: &[Tunnel], reserved: &[(IpNet, String)]) -> Re
         return Err(format!("{} already uses {shared}; give each tunnel its own", other.name));
     }
     Ok(())
+}
+
+fn has_same_session(one: &Tunnel, other: &Tunnel) -> bool {
+    one.private_key == other.private_key
+        && one.peer_public_key == other.peer_public_key
+        && one.peer == other.peer
 }

@@ -1,10 +1,11 @@
 //! Reads the settings of the control plane's election backend.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kube_vip_types::etcd::Endpoints;
+use kube_vip_types::quorum::SecretError;
 
 use super::Reader;
 use crate::config::vrrp::{Group, Password, Version};
@@ -25,7 +26,8 @@ impl Reader<'_> {
 
     pub(super) fn preferred_node(&mut self, plane: &ControlPlane) -> Option<PreferredNode> {
         let name = self.non_empty("cp_preferred_node").map(|name| name.trim().to_lowercase());
-        let failback = Some(self.seconds("cp_failback_seconds")).filter(|it| !it.is_zero());
+        let failback = self.non_zero_seconds("cp_failback_seconds");
+
         if name.is_some() && (plane.agreement != ElectionBackend::Lease || !plane.elected) {
             self.refuse(
                 "cp_preferred_node",
@@ -37,6 +39,7 @@ impl Reader<'_> {
                 "needs cp_preferred_node, and lb_enable so that connections survive the move";
             self.refuse("cp_failback_seconds", message);
         }
+
         Some(PreferredNode { name: name?, failback })
     }
 
@@ -47,68 +50,77 @@ impl Reader<'_> {
             let message = "missing; set the etcd endpoints, e.g. https://10.0.0.1:2379";
             self.refuse("etcdEndpoints", message);
         }
-        let file = |name| self.non_empty(name).map(PathBuf::from);
-        let (certificate, key) = (file("etcdCert"), file("etcdKey"));
-        let authority = file("etcdCACert");
+
+        let certificate = self.non_empty("etcdCert").map(PathBuf::from);
+        let key = self.non_empty("etcdKey").map(PathBuf::from);
+        let authority = self.non_empty("etcdCACert").map(PathBuf::from);
         if certificate.is_some() != key.is_some() {
             self.refuse("etcdCert", "must be set together with --etcdKey");
         }
+
         Endpoints { urls, authority, certificate, key }
     }
 
     fn raft(&mut self) -> Raft {
-        let s = self.settings;
-        let port = s.number("vip_peerport");
-        let peers = named_peers(s.text("vip_peers"), port).unwrap_or_else(|message| {
+        let settings = self.settings;
+        let port = settings.number("vip_peerport");
+        let peers = named_peers(settings.text("vip_peers"), port).unwrap_or_else(|message| {
             self.refuse("vip_peers", message);
             Vec::new()
         });
-        let state_dir = PathBuf::from(s.text("vip_statedir"));
+
+        let state_dir = PathBuf::from(settings.text("vip_statedir"));
         if !state_dir.is_absolute() {
-            let message =
-                format!("{} is invalid: expected an absolute path", quote(s.text("vip_statedir")));
+            let message = format!(
+                "{} is invalid: expected an absolute path",
+                quote(settings.text("vip_statedir"))
+            );
             self.refuse("vip_statedir", message);
         }
-        let secret = match s.text("vip_secret") {
-            "" => SecretSource::File(state_dir.join("secret")),
-            text => match text.parse() {
-                Ok(secret) => SecretSource::Text(secret),
-                Err(error) => {
-                    let error: kube_vip_types::quorum::SecretError = error;
-                    let said = error.to_string();
-                    self.refuse("vip_secret", said.trim_start_matches("secret: "));
-                    SecretSource::Environment
-                }
-            },
-        };
+
+        let secret = self.secret(&state_dir);
         let secret_object =
             self.non_empty("vip_secretname").map(|text| match text.split_once('/') {
                 Some((namespace, name)) => (Some(namespace.to_owned()), name.to_owned()),
                 None => (None, text),
             });
-        let first = s.is_on("vip_startleader");
+        let first = settings.is_on("vip_startleader");
         Raft { first, peers, secret, secret_object, state_dir }
     }
 
+    fn secret(&mut self, state_dir: &Path) -> SecretSource {
+        let text = self.settings.text("vip_secret");
+        if text.is_empty() {
+            return SecretSource::File(state_dir.join("secret"));
+        }
+
+        text.parse().map(SecretSource::Text).unwrap_or_else(|error: SecretError| {
+            self.refuse("vip_secret", error.to_string().trim_start_matches("secret: "));
+            SecretSource::Environment
+        })
+    }
+
     fn vrrp(&mut self, mode: Mode, vips: &[IpAddr]) -> Group {
-        let s = self.settings;
-        if mode != Mode::Arp || s.is_on("vip_ddns") {
+        let settings = self.settings;
+        if mode != Mode::Arp || settings.is_on("vip_ddns") {
             self.refuse(
                 "vip_leaderelectiontype",
                 "vrrp requires --arp, and does not support --ddns",
             );
         }
+
         let mut group = Group {
-            version: if s.text("vrrp_version") == "3" { Version::V3 } else { Version::V2 },
-            priority: s.number("vrrp_priority"),
+            version: if settings.text("vrrp_version") == "3" { Version::V3 } else { Version::V2 },
+            priority: settings.number("vrrp_priority"),
             interval: Duration::from_millis(
-                words::milliseconds(s.text("vrrp_interval")).unwrap_or(0),
+                words::milliseconds(settings.text("vrrp_interval")).unwrap_or(0),
             ),
             password: self.non_empty("vrrp_password").map(|text| Password::new(&text)),
-            preempt_delay: s.is_on("vrrp_preempt").then_some(Duration::ZERO),
-            ..Group::new(s.number("vrrp_id"), vips.to_vec())
+            preempt_delay: settings.is_on("vrrp_preempt").then_some(Duration::ZERO),
+            ..Group::new(settings.number("vrrp_id"), vips.to_vec())
         };
-        for word in words::list(s.text("vrrp_peers")) {
+
+        for word in words::list(settings.text("vrrp_peers")) {
             match word.parse() {
                 Ok(address) => group.peers.push(address),
                 Err(_) => self.refuse(
@@ -117,6 +129,7 @@ impl Reader<'_> {
                 ),
             }
         }
+
         for (key, message) in group.conflicts() {
             self.refuse(&format!("vrrp_{key}"), message);
         }

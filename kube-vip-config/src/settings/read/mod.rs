@@ -39,7 +39,11 @@ impl Settings {
     /// The log level, if set explicitly.
     pub fn log_level(&self) -> Option<&'static str> {
         let value = self.value("vip_loglevel");
-        (value.origin != Origin::Default).then(|| match self.number::<i64>("vip_loglevel") {
+        if value.origin == Origin::Default {
+            return None;
+        }
+
+        Some(match self.number::<i64>("vip_loglevel") {
             ..0 => "debug",
             // In Go kube-vip, 4 changed from info to warn, and 5 was debug. Prefer logging too much.
             0..8 => "info",
@@ -66,16 +70,67 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn manager(&mut self) -> Manager {
         self.problems.extend(self.settings.unfinished());
-        let s = self.settings;
+
+        let settings = self.settings;
         let mode = self.mode();
-        let control_plane = s.is_on("cp_enable").then(|| self.control_plane(mode));
+        let control_plane = settings.is_on("cp_enable").then(|| self.control_plane(mode));
+        let has_bgp = settings.is_on("bgp_enable") && matches!(mode, Mode::Arp | Mode::Bgp);
         // Services need Kubernetes Leases, so other elections disable them.
         let by_lease =
-            control_plane.as_ref().is_none_or(|it| it.agreement == ElectionBackend::Lease);
-        let has_bgp = s.is_on("bgp_enable") && matches!(mode, Mode::Arp | Mode::Bgp);
-        let services = (s.is_on("svc_enable") && by_lease)
-            .then(|| self.services(if has_bgp { Mode::Bgp } else { mode }));
-        if services.as_ref().is_some_and(|it| it.metallb.is_some()) && mode != Mode::Arp {
+            control_plane.as_ref().is_none_or(|plane| plane.agreement == ElectionBackend::Lease);
+        let services_mode = if has_bgp { Mode::Bgp } else { mode };
+        let services =
+            (settings.is_on("svc_enable") && by_lease).then(|| self.services(services_mode));
+
+        self.validate_features(mode, control_plane.as_ref(), services.as_ref());
+        self.validate_lease_timers();
+
+        let prometheus_server = self.prometheus_server();
+        Manager {
+            node: self.node_name(),
+            instance: self.instance(),
+            mode,
+            bgp: has_bgp.then(|| self.bgp()),
+            table: (mode == Mode::RoutingTable).then(|| self.table()),
+            wireguard_namespace: (mode == Mode::WireGuard)
+                .then(|| settings.text("cp_namespace").into()),
+            attaches: has_bgp && settings.is_on("bgp_attach_ip_to_interface"),
+            global_scope: settings.is_on("vip_interfaceloglobal"),
+            interface: self.non_empty("vip_interface"),
+            unlinked: self.link_down_policy(),
+            dns_mode: self.dns_mode(),
+            dhcp: self.dhcp(),
+            keeps_address: settings.is_on("vip_preserve_on_leadership_loss"),
+            strict_lease: settings.is_on("vip_strictlease"),
+            keeps_data_plane: settings.is_on("vip_keeponexit"),
+            conflict_detection: settings.is_on("vip_conflictdetection"),
+            outlier_detection: settings.is_on("vip_outlierdetection"),
+            cgroup_root: self.non_empty("vip_cgrouproot").map(PathBuf::from),
+            xdp_mode: self.xdp_mode(),
+            label_node: settings.is_on("enable_node_labeling"),
+            announce_interval: self.announce_interval(),
+            kubernetes: Kubernetes {
+                config: settings.text("k8s_config_file").into(),
+                address: self.non_empty("kubernetes_addr"),
+                detect: settings.is_on("cp_detect"),
+            },
+            peer_port: self.peer_port(services.is_some()),
+            prometheus_server,
+            prometheus_details: settings.is_on("prometheus_details"),
+            health_check_port: self.health_check_port(prometheus_server),
+            preferred_node: control_plane.as_ref().and_then(|plane| self.preferred_node(plane)),
+            control_plane,
+            services,
+        }
+    }
+
+    fn validate_features(
+        &mut self,
+        mode: Mode,
+        control_plane: Option<&ControlPlane>,
+        services: Option<&Services>,
+    ) {
+        if services.is_some_and(|services| services.metallb.is_some()) && mode != Mode::Arp {
             self.refuse(
                 "metallb_enable",
                 "needs vip_arp; MetalLB's objects decide which addresses use BGP",
@@ -83,46 +138,6 @@ impl Reader<'_> {
         }
         if control_plane.is_none() && services.is_none() {
             self.refuse("cp_enable", "no feature is enabled; set --controlplane or --services");
-        }
-        self.validate_lease_timers();
-        let node = s.text("vip_nodename");
-        let node = if node.is_empty() { host_name() } else { node.to_owned() };
-        let interval: u64 = s.number("vip_arpRate");
-        let prometheus_server = self.prometheus_server();
-        Manager {
-            node: node.to_lowercase(),
-            instance: self.instance(),
-            mode,
-            bgp: has_bgp.then(|| self.bgp()),
-            table: (mode == Mode::RoutingTable).then(|| self.table()),
-            wireguard_namespace: (mode == Mode::WireGuard).then(|| s.text("cp_namespace").into()),
-            attaches: has_bgp && s.is_on("bgp_attach_ip_to_interface"),
-            global_scope: s.is_on("vip_interfaceloglobal"),
-            interface: self.non_empty("vip_interface"),
-            unlinked: self.link_down_policy(),
-            dns_mode: self.dns_mode(),
-            dhcp: self.dhcp(),
-            keeps_address: s.is_on("vip_preserve_on_leadership_loss"),
-            strict_lease: s.is_on("vip_strictlease"),
-            keeps_data_plane: s.is_on("vip_keeponexit"),
-            conflict_detection: s.is_on("vip_conflictdetection"),
-            outlier_detection: s.is_on("vip_outlierdetection"),
-            cgroup_root: self.non_empty("vip_cgrouproot").map(PathBuf::from),
-            xdp_mode: self.xdp_mode(),
-            label_node: s.is_on("enable_node_labeling"),
-            announce_interval: Duration::from_millis(if interval < 500 { 3000 } else { interval }),
-            kubernetes: Kubernetes {
-                config: s.text("k8s_config_file").into(),
-                address: self.non_empty("kubernetes_addr"),
-                detect: s.is_on("cp_detect"),
-            },
-            peer_port: self.peer_port(services.is_some()),
-            prometheus_server,
-            prometheus_details: s.is_on("prometheus_details"),
-            health_check_port: self.health_check_port(prometheus_server),
-            preferred_node: control_plane.as_ref().and_then(|plane| self.preferred_node(plane)),
-            control_plane,
-            services,
         }
     }
 
@@ -137,6 +152,20 @@ impl Reader<'_> {
 
     fn seconds(&self, name: &str) -> Duration {
         Duration::from_secs(self.settings.number(name))
+    }
+
+    fn non_zero_seconds(&self, name: &str) -> Option<Duration> {
+        let duration = self.seconds(name);
+        (!duration.is_zero()).then_some(duration)
+    }
+
+    fn node_name(&self) -> String {
+        self.non_empty("vip_nodename").unwrap_or_else(host_name).to_lowercase()
+    }
+
+    fn announce_interval(&self) -> Duration {
+        let milliseconds: u64 = self.settings.number("vip_arpRate");
+        Duration::from_millis(if milliseconds < 500 { 3000 } else { milliseconds })
     }
 
     fn link_down_policy(&self) -> LinkDownPolicy {
@@ -159,7 +188,10 @@ impl Reader<'_> {
 
     fn xdp_mode(&self) -> XdpMode {
         let word = self.settings.text("vip_xdpmode");
-        XdpMode::ALL.iter().find(|(known, _)| *known == word).map_or(XdpMode::Auto, |it| it.1)
+        XdpMode::ALL
+            .iter()
+            .find(|(known, _)| *known == word)
+            .map_or(XdpMode::Auto, |(_, mode)| *mode)
     }
 
     fn mode(&mut self) -> Mode {
@@ -169,8 +201,9 @@ impl Reader<'_> {
             ("vip_routingtable", Mode::RoutingTable),
             ("vip_wireguard", Mode::WireGuard),
         ];
-        let on = modes.into_iter().filter(|(name, _)| self.settings.is_on(name));
-        match on.collect::<Vec<_>>()[..] {
+        let enabled = modes.into_iter().filter(|(name, _)| self.settings.is_on(name));
+
+        match enabled.collect::<Vec<_>>()[..] {
             [(_, mode)] => mode,
             [(_, Mode::Arp), (_, Mode::Bgp)] if self.settings.is_on("svc_enable") => Mode::Arp,
             [] => {
@@ -188,8 +221,8 @@ impl Reader<'_> {
 
     fn instance(&mut self) -> String {
         let name = self.settings.instance().to_owned();
-        let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-        if name.len() > 243 || !name.chars().all(fits) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+        if name.len() > 243 || !name.chars().all(is_allowed) {
             let message = "must be up to 243 letters, digits, dots, dashes and underscores";
             self.refuse("instance_name", message);
         }
@@ -228,35 +261,36 @@ impl Reader<'_> {
 
     /// As in Go kube-vip, ARP always elects, BGP on request, and table mode never. Raft or etcd implies an election.
     fn elects_control_plane(&self) -> bool {
-        let s = self.settings;
-        let is_routed = s.is_on("bgp_enable") || s.is_on("vip_routingtable");
+        let settings = self.settings;
+        let is_routed = settings.is_on("bgp_enable") || settings.is_on("vip_routingtable");
         !is_routed
-            || s.is_on("vip_arp")
-            || s.is_on("bgp_enable") && s.is_on("vip_leaderelection")
-            || s.text("vip_leaderelectiontype") != "kubernetes"
+            || settings.is_on("vip_arp")
+            || settings.is_on("bgp_enable") && settings.is_on("vip_leaderelection")
+            || settings.text("vip_leaderelectiontype") != "kubernetes"
     }
 
     fn control_plane(&mut self, mode: Mode) -> ControlPlane {
-        let s = self.settings;
+        let settings = self.settings;
         let (vips, names) = self.vips();
         let agreement = self.election(mode, &vips);
         let balances = match &agreement {
             ElectionBackend::Lease | ElectionBackend::Vrrp(_) => {
-                s.is_on("lb_enable") || mode == Mode::WireGuard
+                settings.is_on("lb_enable") || mode == Mode::WireGuard
             }
             // The Raft-elected owner's own API server may be down.
             ElectionBackend::Raft(_) => true,
             // etcd provides no node list to balance across.
             ElectionBackend::Etcd(_) => false,
         };
+
         ControlPlane {
             announce: mode.announce(),
             elected: self.elects_control_plane(),
             ddns: self.ddns(mode, &names),
             vips,
             names,
-            port: s.number("port"),
-            lease: self.lease("vip_leasename", s.text("vip_leaseannotations")),
+            port: settings.number("port"),
+            lease: self.lease("vip_leasename", settings.text("vip_leaseannotations")),
             agreement,
             balancer: balances.then(|| self.balancer()),
             health: self.health(),
@@ -266,7 +300,9 @@ impl Reader<'_> {
     /// Splits the configured VIPs into IP addresses and DNS names.
     fn vips(&mut self) -> (Vec<IpAddr>, Vec<String>) {
         let name = if self.settings.text("address").is_empty() { "vip_address" } else { "address" };
-        let (mut vips, mut names): (Vec<IpAddr>, Vec<String>) = (Vec::new(), Vec::new());
+        let mut vips: Vec<IpAddr> = Vec::new();
+        let mut names = Vec::new();
+
         for word in words::list(self.settings.text(name)) {
             match word.parse::<IpAddr>() {
                 Ok(vip) if vip.is_unspecified() => {
@@ -284,41 +320,41 @@ impl Reader<'_> {
                 }
             }
         }
+
         if self.settings.text(name).is_empty() {
             self.refuse("address", "missing; set the virtual IP of the control plane");
         }
-        self.subnet();
+        self.validate_subnet();
         (vips, names)
     }
 
     /// Validates `vip_subnet`, although VIPs are always assigned as /32 or /128.
-    fn subnet(&mut self) {
-        let fits = |word: &str| {
-            let length = word.trim_start_matches('/').parse::<u8>();
-            word == "auto" || length.is_ok_and(|length| length <= 128)
-        };
-        if let Some(word) = words::list(self.settings.text("vip_subnet")).find(|it| !fits(it)) {
+    fn validate_subnet(&mut self) {
+        let mut lengths = words::list(self.settings.text("vip_subnet"));
+        if let Some(word) = lengths.find(|word| *word != "auto" && !is_prefix_length(word)) {
             let message = format!("{} is invalid: expected a prefix length, like 32", quote(word));
             self.refuse("vip_subnet", message);
         }
     }
 
     fn lease(&mut self, setting: &str, annotations: &str) -> Lease {
-        let s = self.settings;
-        let text = s.text(setting);
+        let settings = self.settings;
+        let text = settings.text(setting);
         let (namespace, name) = match text.split_once('/') {
             Some((namespace, name)) => (Some(namespace.to_owned()), name),
             None => (None, text),
         };
+
         let lease = Lease {
             namespace,
-            fallback_namespace: s.text("cp_namespace").to_owned(),
+            fallback_namespace: settings.text("cp_namespace").to_owned(),
             name: name.to_owned(),
             duration: self.seconds("vip_leaseduration"),
             renew_deadline: self.seconds("vip_renewdeadline"),
             retry_period: self.seconds("vip_retryperiod"),
             annotations: serde_json::from_str(annotations).unwrap_or_default(),
         };
+
         if name.is_empty() || lease.namespace.as_ref().is_some_and(String::is_empty) {
             let message = format!("{} is invalid: expected NAME or NAMESPACE/NAME", quote(text));
             self.refuse(setting, message);
@@ -328,8 +364,10 @@ impl Reader<'_> {
 
     /// Validates the Lease timers: an owner must have time to retry, and must give up before others take over.
     fn validate_lease_timers(&mut self) {
-        let [lease, renew, retry] = ["vip_leaseduration", "vip_renewdeadline", "vip_retryperiod"]
-            .map(|name| self.settings.number::<u64>(name));
+        let lease: u64 = self.settings.number("vip_leaseduration");
+        let renew: u64 = self.settings.number("vip_renewdeadline");
+        let retry: u64 = self.settings.number("vip_retryperiod");
+
         if retry == 0 {
             self.refuse("vip_retryperiod", "must be at least 1 second");
         }
@@ -345,9 +383,10 @@ impl Reader<'_> {
     }
 
     fn balancer(&mut self) -> Balancer {
-        let interval = self.seconds("backend_health_check_interval");
+        let interval = self
+            .non_zero_seconds("backend_health_check_interval")
+            .unwrap_or(Duration::from_secs(5));
         let forwarding = forwarding(self.settings.text("lb_fwdmethod")).unwrap_or_default();
-        let interval = if interval.is_zero() { Duration::from_secs(5) } else { interval };
         Balancer { port: self.settings.number("lb_port"), forwarding, interval }
     }
 
@@ -361,6 +400,7 @@ impl Reader<'_> {
             );
             self.refuse(name, message);
         }
+
         Some(HealthCheck {
             url,
             period: self.seconds("control_plane_health_check_period_seconds"),
@@ -392,44 +432,51 @@ impl Reader<'_> {
     }
 
     fn services(&mut self, mode: Mode) -> Services {
-        let s = self.settings;
+        let settings = self.settings;
         // A tunnel must follow its Service's Pods under policy Local.
-        let elect_each = s.is_on("svc_election") || mode == Mode::WireGuard;
+        let elect_each = settings.is_on("svc_election") || mode == Mode::WireGuard;
         // As in Go kube-vip.
         let elected =
-            !mode.is_routed() || mode == Mode::RoutingTable && s.is_on("vip_leaderelection");
+            !mode.is_routed() || mode == Mode::RoutingTable && settings.is_on("vip_leaderelection");
+
         Services {
             announce: mode.announce(),
             elected,
             lease: self.lease("svc_leasename", ""),
-            leases: if elect_each || !elected { 1 } else { s.number("svc_leases") },
+            leases: if elect_each || !elected { 1 } else { settings.number("svc_leases") },
             elect_each,
-            elect_on_demand: s.is_on("per_service_election_on_demand"),
+            elect_on_demand: settings.is_on("per_service_election_on_demand"),
             namespace: self.non_empty("svc_namespace"),
-            interface: VipInterface::read(s.text("vip_servicesinterface")),
+            interface: VipInterface::read(settings.text("vip_servicesinterface")),
             networks: self.networks("svc_allowed_networks"),
             interfaces: self.names("svc_allowed_interfaces"),
-            guards: s.is_on("enable_service_security"),
-            announce_only: s.is_on("svc_announce_only"),
-            allow_without_endpoints: s.is_on("svc_allow_without_endpoints"),
-            writes: !s.is_on("disable_service_updates"),
+            guards: settings.is_on("enable_service_security"),
+            announce_only: settings.is_on("svc_announce_only"),
+            allow_without_endpoints: settings.is_on("svc_allow_without_endpoints"),
+            writes: !settings.is_on("disable_service_updates"),
             class: Class {
-                name: s.text("lb_class_name").to_owned(),
-                required: s.is_on("lb_class_only"),
-                legacy: s.is_on("lb_class_legacy_handling"),
+                name: settings.text("lb_class_name").to_owned(),
+                required: settings.is_on("lb_class_only"),
+                legacy: settings.is_on("lb_class_legacy_handling"),
             },
             dhcp_limit: self.dhcp_limit(),
-            upnp: s.is_on("enable_upnp"),
+            upnp: settings.is_on("enable_upnp"),
             egress: self.egress(),
             mirror: self.non_empty("mirror_dest_interface"),
             prefixes: self.prefixes(),
-            metallb: s.is_on("metallb_enable").then(|| s.text("metallb_namespace").to_owned()),
-            pools: s.allocates().then(|| Name {
-                namespace: s.text("KUBEVIP_NAMESPACE").into(),
-                name: s.text("KUBEVIP_CONFIG_MAP").into(),
+            metallb: settings
+                .is_on("metallb_enable")
+                .then(|| settings.text("metallb_namespace").to_owned()),
+            pools: settings.allocates().then(|| Name {
+                namespace: settings.text("KUBEVIP_NAMESPACE").into(),
+                name: settings.text("KUBEVIP_CONFIG_MAP").into(),
             }),
         }
     }
+}
+
+fn is_prefix_length(word: &str) -> bool {
+    word.trim_start_matches('/').parse::<u8>().is_ok_and(|length| length <= 128)
 }
 
 /// Parses Go kube-vip's `lb_fwdmethod`.
@@ -439,7 +486,7 @@ pub(super) fn forwarding(word: &str) -> Option<Forwarding> {
         return Some(Forwarding::Auto);
     }
     let known = Forwarding::ALL.iter().find(|(known, _)| known.eq_ignore_ascii_case(word));
-    known.map(|(_, way)| *way)
+    known.map(|(_, method)| *method)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ impl Reader<'_> {
         if !self.settings.is_on("vip_ddns") || names.is_empty() {
             return false;
         }
+
         if mode != Mode::Arp {
             self.refuse(
                 "vip_ddns",
@@ -57,7 +58,10 @@ impl Reader<'_> {
     }
 
     pub(super) fn prefixes(&self) -> [Option<u8>; 2] {
-        let mut words = words::list(self.settings.text("vip_subnet"));
-        [(); 2].map(|()| words.next()?.trim_start_matches('/').parse().ok())
+        let mut lengths = words::list(self.settings.text("vip_subnet"))
+            .map(|word| word.trim_start_matches('/').parse().ok());
+        let ipv4 = lengths.next().flatten();
+        let ipv6 = lengths.next().flatten();
+        [ipv4, ipv6]
     }
 }

@@ -24,23 +24,32 @@ impl Reader<'_> {
         for name in ["mpbgp_nexthop", "mpbgp_ipv4", "mpbgp_ipv6"] {
             self.optional(name, |text| other_family.set(name, text));
         }
+
         let listed = routers(self.settings.text("bgp_peers"), other_family);
         let is_listed = listed.as_ref().map_or(true, |all| !all.is_empty());
         let mut routers = listed.unwrap_or_else(|problems| {
-            problems.into_iter().for_each(|problem| self.refuse("bgp_peers", problem));
+            for problem in problems {
+                self.refuse("bgp_peers", problem);
+            }
             Vec::new()
         });
+
         // Go kube-vip manifests may list a peer in both `bgp_peers` and `bgp_peeraddress`.
-        let single = self.single_router().filter(|new| !routers.iter().any(|it| it.is_at(new)));
-        routers.extend(single.map(|router| other_family.apply(router)));
-        let (annotations, secret) =
-            (self.non_empty("annotation"), self.non_empty("bgp_secretname"));
+        if let Some(single) = self.single_router()
+            && !routers.iter().any(|router| router.is_at(&single))
+        {
+            routers.push(other_family.apply(single));
+        }
+
+        let annotations = self.non_empty("annotation");
+        let secret = self.non_empty("bgp_secretname");
         let is_named = is_listed || self.non_empty("bgp_peeraddress").is_some();
         if !is_named && annotations.is_none() && secret.is_none() {
             let message =
                 "missing; add a BGP peer, e.g. 10.0.0.1:65000, or set bgp_secretname or annotation";
             self.refuse("bgp_peers", message);
         }
+
         let router_interface = self.non_empty("bgp_routerinterface");
         Bgp {
             speaker: self.speaker(),
@@ -54,13 +63,11 @@ impl Reader<'_> {
 
     fn single_router(&mut self) -> Option<Router> {
         let address = RouterAddress::Numbered(self.optional("bgp_peeraddress", router_address)?);
-        Some(Router {
-            password: self
-                .optional("bgp_peerpass", |text| Password::new(text.as_bytes()))
-                .flatten(),
-            ttl: self.settings.is_on("bgp_multihop").then_some(Router::MULTIHOP_TTL),
-            ..Router::new(address, self.optional("bgp_peeras", system))
-        })
+        let password =
+            self.optional("bgp_peerpass", |text| Password::new(text.as_bytes())).flatten();
+        let ttl = self.settings.is_on("bgp_multihop").then_some(Router::MULTIHOP_TTL);
+        let remote_as = self.optional("bgp_peeras", system);
+        Some(Router { password, ttl, ..Router::new(address, remote_as) })
     }
 
     fn speaker(&mut self) -> Speaker {
@@ -68,14 +75,15 @@ impl Reader<'_> {
         if matches!(hold_time.as_secs(), 1 | 2 | 65536..) {
             self.refuse("bgp_hold_time", "must be from 3 to 65535 seconds (RFC 4271)");
         }
+
         let source_address =
-            self.optional("bgp_sourceip", |it| parse::<IpAddr>(it, "an IP address"));
+            self.optional("bgp_sourceip", |text| parse::<IpAddr>(text, "an IP address"));
         let source_interface = self.non_empty("bgp_sourceif");
         if source_address.is_some() && source_interface.is_some() {
             self.refuse("bgp_sourceif", "conflicts with bgp_sourceip; remove one of them");
         }
-        let restart_time =
-            Some(self.seconds("bgp_graceful_restart_time")).filter(|it| !it.is_zero());
+
+        let restart_time = self.non_zero_seconds("bgp_graceful_restart_time");
         let elections = ["vip_arp", "svc_election", "per_service_election_on_demand"];
         let elects = elections.iter().any(|name| self.settings.is_on(name))
             || self.settings.is_on("cp_enable") && self.elects_control_plane();
@@ -83,6 +91,7 @@ impl Reader<'_> {
             let message = "conflicts with leader election: routers would keep stale routes";
             self.refuse("bgp_graceful_restart_time", message);
         }
+
         let router_id = self.optional("bgp_routerid", |text| parse(text, "an IPv4 address"));
         Speaker {
             local_as: self.optional("bgp_as", system).unwrap_or_default(),
@@ -96,20 +105,22 @@ impl Reader<'_> {
     }
 
     pub(super) fn table(&mut self) -> RoutingTable {
-        let s = self.settings;
-        let kind = s.number::<u8>("vip_routingtabletype").max(UNICAST);
+        let settings = self.settings;
+        let kind = settings.number::<u8>("vip_routingtabletype").max(UNICAST);
         if !ROUTE_TYPES.contains(&kind) {
             let message =
                 "must be 1 (unicast), 2 (local), 6 (blackhole), 7 (unreachable) or 8 (prohibit)";
             self.refuse("vip_routingtabletype", message);
         }
+
+        let id: u32 = settings.number("vip_routingtableid");
         RoutingTable {
-            id: Some(s.number("vip_routingtableid")).filter(|id| *id != 0).unwrap_or(MAIN_TABLE),
-            protocol: s.number("vip_routingprotocol"),
+            id: if id == 0 { MAIN_TABLE } else { id },
+            protocol: settings.number("vip_routingprotocol"),
             kind,
             device: None,
-            cleans: s.is_on("vip_cleanroutingtable"),
-            reassert: Some(self.seconds("vip_routingtablereassert")).filter(|it| !it.is_zero()),
+            cleans: settings.is_on("vip_cleanroutingtable"),
+            reassert: self.non_zero_seconds("vip_routingtablereassert"),
         }
     }
 
@@ -119,6 +130,12 @@ impl Reader<'_> {
         name: &str,
         read: impl FnOnce(&str) -> Result<T, String>,
     ) -> Option<T> {
-        read(&self.non_empty(name)?).map_err(|message| self.refuse(name, message)).ok()
+        match read(&self.non_empty(name)?) {
+            Ok(value) => Some(value),
+            Err(message) => {
+                self.refuse(name, message);
+                None
+            }
+        }
     }
 }
