@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::allocation::{Allocation, allocate};
 use super::fence::AllocatorFence;
-use super::policy::{PolicyWatch, Sources, record};
+use super::policy::{Policy, PolicyWatch, Sources, record};
 use super::pool_status;
 use super::problem::{Problem, ProblemReporter};
 use super::scope::{self, CLOUD_PROVIDER_LEASE, Scope};
@@ -85,19 +85,20 @@ impl Obstacles {
     pub fn of(&self, service: &Name) -> Option<String> {
         let policy = self.pools.policy.borrow();
         let policy = policy.as_ref()?;
-        let pool = policy.by_namespace.of(&service.namespace);
-        let cause = match (self.problems.borrow().get(service), pool) {
-            (Some(problem), _) => problem.to_string(),
-            _ if policy.metallb.as_ref().is_some_and(|it| it.has_controller) => {
-                return Some("MetalLB's controller allocates while it runs".to_owned());
+
+        let cause = if let Some(problem) = self.problems.borrow().get(service) {
+            problem.to_string()
+        } else if policy.metallb.as_ref().is_some_and(|metallb| metallb.has_controller) {
+            return Some("MetalLB's controller allocates while it runs".to_owned());
+        } else if policy.metallb.is_some() || policy.pools().next().is_some() {
+            return Some("no pool has one for it, as its events explain".to_owned());
+        } else {
+            match policy.by_namespace.of(&service.namespace) {
+                Err(problem) => problem.to_string(),
+                Ok((key, _)) => format!(
+                    "address pool {key} has no free address for it, or no agent allocates; extend it, or delete Services"
+                ),
             }
-            _ if policy.metallb.is_some() || policy.pools().next().is_some() => {
-                return Some("no pool has one for it, as its events explain".to_owned());
-            }
-            (None, Err(problem)) => problem.to_string(),
-            (None, Ok((key, _))) => format!(
-                "address pool {key} has no free address for it, or no agent allocates; extend it, or delete Services"
-            ),
         };
         Some(format!("{cause} ({})", self.pools.sources))
     }
@@ -129,9 +130,9 @@ impl Allocator {
         scope: Option<Scope>,
     ) -> Self {
         let (end, ended) = watch::channel(());
-        let (found, problems) = watch::channel(Problems::new());
+        let (problem_sender, problems) = watch::channel(Problems::new());
         let candidate =
-            Candidate { client, settings, pools: pools.clone(), scope, problems: found };
+            Candidate { client, settings, pools: pools.clone(), scope, problems: problem_sender };
         let task = tokio::spawn(candidate.run(ended));
         Self { end, task, obstacles: Obstacles { pools, problems } }
     }
@@ -195,20 +196,20 @@ impl Candidate {
         let Self { client, settings, pools, problems, .. } = self;
         let server = &settings.election.server;
 
-        let gate = Arc::new(AllocatorFence::new(settings.clock));
-        let fence = Arc::clone(&gate);
-        let elector = lease::stand(client.clone(), settings.election.clone(), fence);
+        let fence = Arc::new(AllocatorFence::new(settings.clock));
+        let elector_fence = Arc::clone(&fence);
+        let elector = lease::stand(client.clone(), settings.election.clone(), elector_fence);
         let events = Events::start(server.clone(), &settings.node);
 
         let mut state = elector.standing();
         loop {
-            let now = state.borrow_and_update().clone();
-            if let Standing::Owner { epoch } = now {
-                let tenure = Leader::begin(epoch, &gate, &events, self);
-                let services = tenure.services.clone();
+            let standing = state.borrow_and_update().clone();
+            if let Standing::Owner { epoch } = standing {
+                let leader = Leader::new(epoch, &fence, &events, self);
+                let services = leader.services.clone();
                 tokio::select! {
                     () = pool_status::publish(server, pools.clone(), services) => {}
-                    () = tenure.run(state.clone(), ended.clone()) => {}
+                    () = leader.run(state.clone(), ended.clone()) => {}
                     () = record::publish(server, &settings.node, pools.clone()) => {}
                 }
                 problems.send_replace(Problems::new());
@@ -226,7 +227,7 @@ impl Candidate {
 /// The allocator's state during one leadership term.
 struct Leader<'a> {
     epoch: u64,
-    gate: &'a AllocatorFence,
+    fence: &'a AllocatorFence,
     settings: &'a Settings,
     server: LazyClient,
     services: watch::Receiver<Option<BTreeMap<Name, Service>>>,
@@ -235,7 +236,7 @@ struct Leader<'a> {
     problems: &'a watch::Sender<Problems>,
     nodes: watch::Receiver<Option<Nodes>>,
     /// Attempted writes that the watch has not shown yet.
-    tried: BTreeMap<Name, UnconfirmedWrite>,
+    unconfirmed: BTreeMap<Name, UnconfirmedWrite>,
     limiter: RateLimiter<Name>,
     conflicts: ConflictReporter,
     reporter: ProblemReporter<'a>,
@@ -244,13 +245,23 @@ struct Leader<'a> {
 
 struct UnconfirmedWrite {
     /// The `resourceVersion` that the write was based on. The write is pending while the watch shows this version.
-    over: Option<String>,
+    base_version: Option<String>,
     assignment: AddressFields,
-    at: Instant,
+    attempted_at: Instant,
+}
+
+impl UnconfirmedWrite {
+    /// The Service as it will be after the write.
+    fn applied_to(&self, service: Service) -> Service {
+        match &self.assignment.status {
+            Some((addresses, _)) => Service { ingress_ips: addresses.clone(), ..service },
+            None => Service { assignment: self.assignment.clone(), ..service },
+        }
+    }
 }
 
 /// A pending update of a Service.
-struct Due {
+struct Update {
     name: Name,
     /// The `resourceVersion` precondition.
     version: Option<String>,
@@ -258,23 +269,22 @@ struct Due {
 }
 
 impl<'a> Leader<'a> {
-    fn begin(
+    fn new(
         epoch: u64,
-        gate: &'a AllocatorFence,
+        fence: &'a AllocatorFence,
         events: &'a Events,
         candidate: &'a Candidate,
     ) -> Self {
         let Candidate { settings, pools, scope, problems, .. } = candidate;
         let server = &settings.election.server;
-        let services = "Services that need addresses";
         Self {
             epoch,
-            gate,
+            fence,
             settings,
             server: LazyClient::new(server.clone()),
             services: cache::follow::<Service, _>(
                 server.clone(),
-                services,
+                "Services that need addresses",
                 Api::all,
                 Config::default(),
             ),
@@ -283,7 +293,7 @@ impl<'a> Leader<'a> {
             scope: scope.clone(),
             problems,
             nodes: settings.nodes.clone(),
-            tried: BTreeMap::new(),
+            unconfirmed: BTreeMap::new(),
             limiter: RateLimiter::new(RATE),
             conflicts: ConflictReporter::start(server.clone(), &settings.node, "its pool address"),
             errors: LastErrors::new(),
@@ -295,19 +305,19 @@ impl<'a> Leader<'a> {
         loop {
             let started = Instant::now();
             let (mut due, all_reported) = self.plan();
-            let (all, now) = (due.len(), Instant::now());
-            let is_contested = |due: &Due| self.limiter.next(&due.name, now) > now;
-            let contested = due.extract_if(.., |due| is_contested(due)).map(|due| due.name);
-            let contested: Vec<_> = contested.collect();
-            self.report(&contested).await;
+            let is_idle = due.is_empty();
+            let contested = self.remove_contested(&mut due);
+            self.report_contested(&contested).await;
             let pause = started.elapsed() * PAUSE_FACTOR;
-            for some in due.chunks(MAX_CONCURRENT_WRITES) {
+
+            for batch in due.chunks(MAX_CONCURRENT_WRITES) {
                 if state.has_changed().unwrap_or(true) || ended.has_changed().is_err() {
                     return;
                 }
-                self.write(some).await;
+                self.write(batch).await;
             }
-            let is_done = all == 0 && self.tried.is_empty() && all_reported;
+
+            let is_done = is_idle && self.unconfirmed.is_empty() && all_reported;
             tokio::select! {
                 _ = state.changed() => return,
                 _ = ended.changed() => return,
@@ -317,44 +327,39 @@ impl<'a> Leader<'a> {
                 Some(()) = scope_changed(&mut self.scope) => {}
                 () = sleep(RETRY_INTERVAL), if !is_done => {}
             }
+
             // The first change of a burst is handled immediately, and the rest in a batch.
             sleep(pause).await;
         }
     }
 
     /// Runs an allocation pass. Returns the updates to write, and whether all problems were reported.
-    fn plan(&mut self) -> (Vec<Due>, bool) {
-        let (services, pools) =
-            (self.services.borrow_and_update(), self.pools.policy.borrow_and_update());
+    fn plan(&mut self) -> (Vec<Update>, bool) {
+        let services = self.services.borrow_and_update();
+        let policy = self.pools.policy.borrow_and_update();
         let nodes = self.nodes.borrow_and_update();
-        let (Some(services), Some(pools), Some(nodes)) =
-            (&*services, pools.as_ref().filter(|it| it.is_current), &*nodes)
+        let (Some(services), Some(policy @ Policy { is_current: true, .. }), Some(nodes)) =
+            (&*services, &*policy, &*nodes)
         else {
             return (Vec::new(), true);
         };
-        let version = |name: &Name| Some(&services.get(name)?.version);
-        self.tried.retain(|name, tried| version(name) == Some(&tried.over));
-        let written = self.tried.iter().filter_map(|(name, tried)| {
-            let service = services.get(name)?.clone();
-            Some((
-                name,
-                match tried.assignment.status.clone() {
-                    Some((ingress_ips, _)) => Service { ingress_ips, ..service },
-                    None => Service { assignment: tried.assignment.clone(), ..service },
-                },
-            ))
+
+        self.unconfirmed.retain(|name, write| {
+            services.get(name).is_some_and(|service| service.version == write.base_version)
         });
-        let written: BTreeMap<&Name, Service> = written.collect();
-        let now = services.iter().map(|(name, it)| (name, written.get(name).unwrap_or(it)));
+        let written = written_services(&self.unconfirmed, services);
+        let expected =
+            services.iter().map(|(name, service)| (name, written.get(name).unwrap_or(service)));
+
         let Settings { serves, reserved, .. } = self.settings;
-        let of_nodes = nodes.values().flat_map(|node| &node.addresses).copied();
-        let reserved = of_nodes.chain(reserved());
+        let node_addresses = nodes.values().flat_map(|node| &node.addresses).copied();
+        let reserved = node_addresses.chain(reserved());
         let admitted = self.scope.as_mut().map(|scope| admitted(scope, services));
         let is_ours = |service: &Service| {
             let is_admitted = admitted.as_ref().is_none_or(|uids| uids.contains(&service.uid));
             is_admitted && !service.ignored && serves(service.class.as_deref())
         };
-        let Allocation { mut wanted, problems } = allocate(now, pools, is_ours, reserved);
+        let Allocation { mut wanted, problems } = allocate(expected, policy, is_ours, reserved);
 
         // The cloud provider may be running, and then removes its own finalizers.
         if self.settings.election.lease.name != CLOUD_PROVIDER_LEASE {
@@ -364,70 +369,94 @@ impl<'a> Leader<'a> {
             });
         }
 
-        self.errors.retain(|name| wanted.contains_key(name) || self.tried.contains_key(name));
-        let again = self.tried.iter().filter(|(_, tried)| tried.at.elapsed() >= RETRY_INTERVAL);
-        let again = again.map(|(name, tried)| (name.clone(), tried.assignment.clone()));
-        let due = wanted.into_iter().chain(again).filter_map(|(name, assignment)| {
-            Some(Due { version: version(&name)?.clone(), name, assignment })
-        });
-        let due = due.collect();
+        self.errors.retain(|name| wanted.contains_key(name) || self.unconfirmed.contains_key(name));
+        let due = due_updates(&self.unconfirmed, wanted, services);
+
         self.problems.send_replace(problems.clone());
         let problems = problems.into_iter().filter_map(|(name, problem)| {
             let uid = Arc::clone(&services.get(&name)?.uid);
             Some((name, (uid, problem)))
         });
-        (due, self.reporter.report(problems.collect()))
+        let all_reported = self.reporter.report(problems.collect());
+        (due, all_reported)
+    }
+
+    /// Removes the updates of the Services that are over their rate limit, and returns their names.
+    fn remove_contested(&self, due: &mut Vec<Update>) -> Vec<Name> {
+        let now = Instant::now();
+        let contested = due.extract_if(.., |update| self.limiter.next(&update.name, now) > now);
+        contested.map(|update| update.name).collect()
     }
 
     /// Reports Services whose address another controller keeps reverting.
-    async fn report(&mut self, contested: &[Name]) {
+    async fn report_contested(&mut self, contested: &[Name]) {
         if contested.is_empty() {
             return;
         }
-        let uid = |name: &Name| Some(Arc::clone(&self.services.borrow().as_ref()?.get(name)?.uid));
-        let contested = contested.iter().filter_map(|name| Some((name.clone(), uid(name)?)));
-        let contested = contested.collect();
+
+        let contested =
+            contested.iter().filter_map(|name| Some((name.clone(), self.uid(name)?))).collect();
         if let Ok(client) = self.server.client().await {
             self.conflicts.report(&client, &contested).await;
         }
     }
 
-    async fn write(&mut self, due: &[Due]) {
+    fn uid(&self, name: &Name) -> Option<Arc<str>> {
+        let services = self.services.borrow();
+        let service = services.as_ref()?.get(name)?;
+        Some(Arc::clone(&service.uid))
+    }
+
+    async fn write(&mut self, updates: &[Update]) {
         let client = match self.server.client().await {
             Ok(client) => client,
-            Err(error) => return self.log(&due[0].name, Err(error)),
+            Err(error) => return self.log(&updates[0].name, Err(error)),
         };
-        let length = self.settings.election.timing.request();
-        if !self.gate.has_time(self.epoch, length) {
+        let time_limit = self.settings.election.timing.request();
+        if !self.fence.has_time(self.epoch, time_limit) {
             return;
         }
-        let at = Instant::now();
-        self.tried.extend(due.iter().map(|Due { name, version, assignment }| {
-            (
-                name.clone(),
-                UnconfirmedWrite { over: version.clone(), assignment: assignment.clone(), at },
-            )
-        }));
-        let writes = due.iter().map(|due| timeout(length, write(client.clone(), due)));
-        for (Due { name, assignment, .. }, result) in due.iter().zip(join_all(writes).await) {
-            let late =
-                |_| kube::Error::Service(format!("request timed out after {length:?}").into());
-            let result = match result.map_err(late).and_then(|result| result) {
-                // The Service was changed or deleted concurrently; the watch triggers another pass.
-                Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
-                result => result.map(|()| {
-                    self.limiter.take(name, at);
-                    let in_status = assignment.status.as_ref().map(|(all, _)| format!("{all:?}"));
-                    let addresses =
-                        in_status.as_deref().or(assignment.addresses.as_deref()).unwrap_or("none");
-                    info!(service = %name, %addresses, "updated Service addresses");
-                }),
+
+        let attempted_at = Instant::now();
+        for Update { name, version, assignment } in updates {
+            let write = UnconfirmedWrite {
+                base_version: version.clone(),
+                assignment: assignment.clone(),
+                attempted_at,
             };
-            if result.is_err() {
-                self.server.renew();
-            }
-            self.log(name, result);
+            self.unconfirmed.insert(name.clone(), write);
         }
+
+        let writes =
+            updates.iter().map(|update| timeout(time_limit, write(client.clone(), update)));
+        let results = join_all(writes).await;
+        for (update, result) in updates.iter().zip(results) {
+            let result = result.unwrap_or_else(|_| {
+                Err(kube::Error::Service(format!("request timed out after {time_limit:?}").into()))
+            });
+            self.finish_write(update, result, attempted_at);
+        }
+    }
+
+    fn finish_write(&mut self, update: &Update, result: kube::Result<()>, attempted_at: Instant) {
+        let Update { name, assignment, .. } = update;
+        let result = match result {
+            Ok(()) => {
+                self.limiter.take(name, attempted_at);
+                let in_status = assignment.status.as_ref().map(|(all, _)| format!("{all:?}"));
+                let addresses =
+                    in_status.as_deref().or(assignment.addresses.as_deref()).unwrap_or("none");
+                info!(service = %name, %addresses, "updated Service addresses");
+                Ok(())
+            }
+            // The Service was changed or deleted concurrently; the watch triggers another pass.
+            Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
+            Err(error) => {
+                self.server.renew();
+                Err(error)
+            }
+        };
+        self.log(name, result);
     }
 
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
@@ -439,6 +468,39 @@ impl<'a> Leader<'a> {
             || info!("resumed updating Service addresses"),
         );
     }
+}
+
+/// The Services with unconfirmed writes, as they will be after them.
+fn written_services<'a>(
+    unconfirmed: &'a BTreeMap<Name, UnconfirmedWrite>,
+    services: &BTreeMap<Name, Service>,
+) -> BTreeMap<&'a Name, Service> {
+    let mut written = BTreeMap::new();
+    for (name, write) in unconfirmed {
+        if let Some(service) = services.get(name) {
+            written.insert(name, write.applied_to(service.clone()));
+        }
+    }
+    written
+}
+
+/// The `wanted` updates, followed by retries of the writes that have been unconfirmed for too long.
+fn due_updates(
+    unconfirmed: &BTreeMap<Name, UnconfirmedWrite>,
+    wanted: BTreeMap<Name, AddressFields>,
+    services: &BTreeMap<Name, Service>,
+) -> Vec<Update> {
+    let overdue =
+        unconfirmed.iter().filter(|(_, write)| write.attempted_at.elapsed() >= RETRY_INTERVAL);
+    let retries = overdue.map(|(name, write)| (name.clone(), write.assignment.clone()));
+
+    let mut due = Vec::new();
+    for (name, assignment) in wanted.into_iter().chain(retries) {
+        if let Some(service) = services.get(&name) {
+            due.push(Update { name, version: service.version.clone(), assignment });
+        }
+    }
+    due
 }
 
 /// The UIDs of the Services within the scope. A new one waits until the agent's own watch has shown it.
@@ -461,31 +523,38 @@ async fn scope_changed(scope: &mut Option<Scope>) -> Option<()> {
 }
 
 /// Patches the Service, unless it has changed since it was read.
-async fn write(client: Client, due: &Due) -> kube::Result<()> {
-    if let Some((addresses, pool)) = &due.assignment.status {
-        return write_status(client, due, addresses, pool.clone()).await;
+async fn write(client: Client, update: &Update) -> kube::Result<()> {
+    if let Some((addresses, pool)) = &update.assignment.status {
+        return write_status(client, update, addresses, pool.clone()).await;
     }
-    let api: Api<objects::Service> = Api::namespaced(client, &due.name.namespace);
-    let patch = Patch::Merge(due.assignment.patch(due.version.as_deref()));
-    api.patch(&due.name.name, &PatchParams::default(), &patch).await.map(drop)
+
+    let api: Api<objects::Service> = Api::namespaced(client, &update.name.namespace);
+    let patch = Patch::Merge(update.assignment.patch(update.version.as_deref()));
+    api.patch(&update.name.name, &PatchParams::default(), &patch).await.map(drop)
 }
 
 /// Writes exactly what MetalLB's controller would.
 async fn write_status(
     client: Client,
-    due: &Due,
+    update: &Update,
     addresses: &[IpAddr],
     pool: Option<String>,
 ) -> kube::Result<()> {
     const FROM_POOL: &str = "metallb.io/ip-allocated-from-pool";
-    let api: Api<objects::FullService> = Api::namespaced(client, &due.name.namespace);
-    let mut object = api.get(&due.name.name).await?;
-    object.metadata.resource_version.clone_from(&due.version);
+
+    let api: Api<objects::FullService> = Api::namespaced(client, &update.name.namespace);
+    let mut object = api.get(&update.name.name).await?;
+    object.metadata.resource_version.clone_from(&update.version);
+
     let annotations = object.metadata.annotations.get_or_insert_default();
     annotations.remove(FROM_POOL);
-    annotations.extend(pool.map(|pool| (FROM_POOL.to_owned(), pool)));
+    if let Some(pool) = pool {
+        annotations.insert(FROM_POOL.to_owned(), pool);
+    }
+
     let ingress = Vec::from_iter(addresses.iter().map(|address| json!({ "ip": address })));
-    object.data.entry("status").or_insert_with(|| json!({}))["loadBalancer"] =
-        json!({ "ingress": ingress });
-    api.replace_status(&due.name.name, &PostParams::default(), &object).await.map(drop)
+    let status = object.data.entry("status").or_insert_with(|| json!({}));
+    status["loadBalancer"] = json!({ "ingress": ingress });
+
+    api.replace_status(&update.name.name, &PostParams::default(), &object).await.map(drop)
 }

@@ -23,6 +23,7 @@ impl From<BTreeMap<String, String>> for Pools {
     fn from(mut texts: BTreeMap<String, String>) -> Self {
         texts.retain(|_, text| !text.trim().is_empty());
         let skips_ends = texts.get("skip-end-ips-in-cidr").is_some_and(|text| is_true(text));
+
         let is_pool = |key: &str| key.starts_with("cidr-") || key.starts_with("range-");
         let pools = texts.iter().filter(|(key, _)| is_pool(key));
         let pools = pools.map(|(key, text)| (key.clone(), Pool::read(text, skips_ends))).collect();
@@ -44,8 +45,8 @@ impl Pools {
     /// The pool of a namespace, with its key. As in Go kube-vip, `cidr-global` takes precedence over
     /// `range-NAMESPACE`.
     pub(super) fn of(&self, namespace: &str) -> Result<(&str, &Pool), Problem> {
-        let keys = ["cidr", "range"].into_iter().flat_map(|kind| keys(kind, namespace));
-        match keys.into_iter().find_map(|key| self.pools.get_key_value(&key)) {
+        let mut candidates = ["cidr", "range"].into_iter().flat_map(|kind| keys(kind, namespace));
+        match candidates.find_map(|key| self.pools.get_key_value(&key)) {
             Some((key, Ok(pool))) => Ok((key, pool)),
             Some((key, Err(what))) => {
                 Err(Problem::Unreadable { key: key.clone(), what: what.clone() })

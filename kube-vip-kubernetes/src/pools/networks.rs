@@ -55,7 +55,7 @@ impl Cached for Networks {
 
     fn read(object: &ServiceCIDR) -> Option<Self> {
         let texts = object.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
-        Some(Self(texts.filter_map(|it| it.parse().ok()).collect()))
+        Some(Self(texts.filter_map(|text| text.parse().ok()).collect()))
     }
 }
 
@@ -75,7 +75,7 @@ impl Cached for ClusterIps {
         let texts = object.spec.cluster_ips.iter();
         // Skips the `None` of a headless Service.
         let all: Vec<IpNet> =
-            texts.filter_map(|it| Some(it.parse::<IpAddr>().ok()?.into())).collect();
+            texts.filter_map(|text| Some(text.parse::<IpAddr>().ok()?.into())).collect();
         (!all.is_empty()).then_some(Self(Networks(all)))
     }
 }
@@ -98,30 +98,31 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
     let sender = Part::required(server.saved(), "service-networks");
     let receiver = sender.subscribe();
     tokio::spawn(async move {
-        let look = readable::<Networks>(&server, Api::all, true);
-        let are_there = tokio::select! {
+        let look = wait_until_listable::<Networks>(&server, Api::all, true);
+        let has_service_cidrs = tokio::select! {
             () = sender.closed() => return,
             found = look => found,
         };
-        if are_there {
+        if has_service_cidrs {
             let followed = follow_all::<Networks>(server, "ServiceCIDRs");
             return forward_updates(followed, &sender, Clone::clone).await;
         }
+
         // Keep restored networks: an API server that has just started denies everything.
         sender.set(sender.get().unwrap_or_default());
         tokio::select! {
             () = sender.closed() => return,
-            _ = readable::<ClusterIps>(&server, Api::all, false) => {}
+            _ = wait_until_listable::<ClusterIps>(&server, Api::all, false) => {}
         }
+
         let followed = follow_all::<ClusterIps>(server, "Service cluster IPs");
-        let networks = |own: &BTreeMap<Name, ClusterIps>| {
-            own.iter()
-                .map(|(name, ClusterIps(networks))| (name.clone(), networks.clone()))
-                .collect()
-        };
-        forward_updates(followed, &sender, networks).await;
+        forward_updates(followed, &sender, cluster_ip_networks).await;
     });
     receiver
+}
+
+fn cluster_ip_networks(services: &BTreeMap<Name, ClusterIps>) -> ServiceNetworks {
+    services.iter().map(|(name, ClusterIps(networks))| (name.clone(), networks.clone())).collect()
 }
 
 /// Watches the Namespaces that have the [`ALLOWED`] annotation. Empty while RBAC denies listing them.
@@ -133,11 +134,12 @@ pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> 
         loop {
             let found = tokio::select! {
                 () = sender.closed() => return,
-                found = readable::<Allowed>(&server, Api::all, true) => found,
+                found = wait_until_listable::<Allowed>(&server, Api::all, true) => found,
             };
             if found {
                 break;
             }
+
             if sender.get().is_none() {
                 info!("ignoring {ALLOWED}: no RBAC permission to list Namespaces");
                 sender.set(Namespaces::new());
@@ -145,6 +147,7 @@ pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> 
             sleep(pause).await;
             pause = (pause * 2).min(MAX_BACKOFF);
         }
+
         forward_updates(follow_all::<Allowed>(server, "Namespaces"), &sender, Clone::clone).await;
     });
     receiver
@@ -163,7 +166,7 @@ where
 async fn forward_updates<T, U>(
     mut followed: watch::Receiver<Option<T>>,
     sender: &Part<U>,
-    of: impl Fn(&T) -> U,
+    convert: impl Fn(&T) -> U,
 ) where
     U: Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
@@ -172,7 +175,8 @@ async fn forward_updates<T, U>(
             () = sender.closed() => return,
             changed = followed.changed() => if changed.is_err() { return },
         }
-        let new = followed.borrow_and_update().as_ref().map(&of);
+
+        let new = followed.borrow_and_update().as_ref().map(&convert);
         if let Some(new) = new {
             sender.set(new);
         }
@@ -180,18 +184,20 @@ async fn forward_updates<T, U>(
 }
 
 /// Waits until the resource can be listed. With `gives_up`, returns false if it is unknown or forbidden.
-async fn readable<K: Cached>(
+async fn wait_until_listable<K: Cached>(
     server: &Access,
     api: fn(Client) -> Api<K::Object>,
     gives_up: bool,
 ) -> bool {
-    let (mut server, mut pause) = (LazyClient::new(server.clone()), MIN_BACKOFF);
+    let mut server = LazyClient::new(server.clone());
+    let mut pause = MIN_BACKOFF;
     loop {
         let list = match server.client().await {
             Ok(client) => api(client).list(&ListParams::default().limit(1)).await.map(drop),
             Err(error) => Err(error),
         };
         server.renew();
+
         match list {
             Ok(()) => return true,
             Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => {

@@ -14,7 +14,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns once listing Nodes has been forbidden for `long`, as it is with a namespaced Role.
 pub async fn without_nodes(server: &Access, long: Duration) {
-    let (mut server, mut since) = (LazyClient::new(server.clone()), None);
+    let mut server = LazyClient::new(server.clone());
+    let mut forbidden_since = None;
     loop {
         let found = match server.client().await {
             Ok(client) => {
@@ -23,15 +24,16 @@ pub async fn without_nodes(server: &Access, long: Duration) {
             Err(error) => Err(error),
         };
         server.renew();
+
         match found {
             // The Node watch is permitted too.
             Ok(()) => return std::future::pending().await,
             Err(error) if error::is_forbidden(&error) => {
-                if since.get_or_insert_with(Instant::now).elapsed() >= long {
+                if forbidden_since.get_or_insert_with(Instant::now).elapsed() >= long {
                     return;
                 }
             }
-            Err(_) => since = None,
+            Err(_) => forbidden_since = None,
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -68,9 +68,11 @@ fn statuses(policy: &Policy, services: &Services) -> BTreeMap<String, Value> {
 
     let used: BTreeSet<IpAddr> =
         services.values().flat_map(|service| &service.ingress_ips).copied().collect();
-    for usage in
-        policy.usage(&used).into_iter().filter(|usage| usage.source == Kind::AddressPool.name())
-    {
+    for usage in policy.usage(&used) {
+        if usage.source != Kind::AddressPool.name() {
+            continue;
+        }
+
         let status = all.entry(usage.name).or_insert_with(|| {
             json!({ "assignedIPv4": 0, "assignedIPv6": 0, "availableIPv4": 0, "availableIPv6": 0 })
         });

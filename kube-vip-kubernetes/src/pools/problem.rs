@@ -111,12 +111,14 @@ impl<'a> ProblemReporter<'a> {
     /// Reports those of the current `problems` that are new. Returns false if the event queue was full.
     pub(super) fn report(&mut self, problems: BTreeMap<Name, (Arc<str>, Problem)>) -> bool {
         self.known.retain(|name, known| problems.get(name) == Some(known));
+
         let mut all_reported = true;
         let mut new: BTreeMap<Problem, Vec<Name>> = BTreeMap::new();
         for (name, (uid, problem)) in problems {
             if self.known.contains_key(&name) || problem == Problem::NamespacePending {
                 continue;
             }
+
             let event = Event {
                 about: Subject::Service { name: name.clone(), uid: Arc::clone(&uid) },
                 warning: true,
@@ -131,8 +133,11 @@ impl<'a> ProblemReporter<'a> {
             new.entry(problem.clone()).or_default().push(name.clone());
             self.known.insert(name, (uid, problem));
         }
+
         for (problem, names) in new {
-            let (service, services, source) = (&names[0], names.len(), &self.source);
+            let service = &names[0];
+            let services = names.len();
+            let source = &self.source;
             if matches!(problem, Problem::Outside { .. } | Problem::Orphaned(_)) {
                 warn!(%service, services, %source, "{problem}");
             } else {

@@ -70,11 +70,21 @@ pub(super) struct Sharing {
 }
 
 impl Sharing {
+    fn read(object: &Object) -> Option<Self> {
+        let spec = &object.spec;
+        let key = metallb_annotation(object, "allow-shared-ip")?;
+
+        let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
+        let selector = if is_local { spec.selector.clone() } else { Labels::new() };
+        let ports = spec.ports.iter().map(|port| (port.protocol.clone(), port.port)).collect();
+        Some(Self { key: (key, selector), ports })
+    }
+
     pub(super) fn admits(&self, service: &Service) -> bool {
         service
             .sharing
             .as_ref()
-            .is_some_and(|it| it.key == self.key && it.ports.is_disjoint(&self.ports))
+            .is_some_and(|other| other.key == self.key && other.ports.is_disjoint(&self.ports))
     }
 }
 
@@ -99,6 +109,19 @@ pub(super) struct AddressFields {
 }
 
 impl AddressFields {
+    fn read(object: &Object) -> Self {
+        Self {
+            requested: metallb_annotation(object, "loadBalancerIPs"),
+            status: None,
+            addresses: annotation(object, ADDRESSES),
+            address: non_blank(object.spec.load_balancer_ip.as_ref()),
+            from_pool: annotation(object, FROM_POOL),
+            interface: annotation(object, INTERFACE),
+            label: object.labels().get(LABEL).cloned(),
+            finalizers: object.finalizers().to_vec(),
+        }
+    }
+
     /// The addresses that the Service asks for by other means than [`ADDRESSES`].
     pub(super) fn request(&self) -> Option<&String> {
         self.address.as_ref().or(self.requested.as_ref())
@@ -106,8 +129,8 @@ impl AddressFields {
 
     /// The IP addresses that the Service specifies; DNS names are skipped.
     pub(super) fn specified_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let texts = self.addresses.as_ref().or(self.request()).into_iter();
-        texts.flat_map(|text| text.split(',')).filter_map(|word| word.trim().parse().ok())
+        let text = self.addresses.as_ref().or(self.request()).map_or("", String::as_str);
+        text.split(',').filter_map(|word| word.trim().parse().ok())
     }
 
     /// The allocated addresses, unless a user has changed them. Go's cloud provider sets no [`FROM_POOL`], and is
@@ -116,24 +139,27 @@ impl AddressFields {
         let addresses = self.addresses.as_deref()?;
         let is_ours = match &self.from_pool {
             Some(text) => text == addresses,
-            None => {
-                self.label.as_deref() == Some(OURS)
-                    && self.address.as_deref() == first_address(addresses)
-            }
+            None => self.is_labelled() && self.address.as_deref() == first_address(addresses),
         };
         is_ours.then_some(addresses)
     }
 
     /// If a user has changed the request since the allocation, returns a copy that adopts it.
     pub(super) fn with_changed_request(&self) -> Option<Self> {
-        let (written, requested) = (self.allocated_addresses()?, self.request()?.as_str());
+        let written = self.allocated_addresses()?;
+        let requested = self.request()?.as_str();
+
         let is_repeated = self.address.is_some()
             && self.requested.as_deref().and_then(first_address) == Some(requested);
         if is_repeated {
             // Earlier versions wrote `loadBalancerIP` beside the annotation, which MetalLB refuses.
             return Some(Self { address: None, from_pool: self.addresses.clone(), ..self.clone() });
         }
-        (written != requested && first_address(written) != Some(requested)).then(|| Self {
+
+        if written == requested || first_address(written) == Some(requested) {
+            return None;
+        }
+        Some(Self {
             addresses: Some(requested.to_owned()),
             from_pool: Some(requested.to_owned()),
             ..self.clone()
@@ -148,6 +174,18 @@ impl AddressFields {
     /// Returns a copy with the `implementation` label set.
     pub(super) fn with_label(&self) -> Self {
         Self { label: Some(OURS.to_owned()), ..self.clone() }
+    }
+
+    /// Returns a labelled copy. If it has no addresses, it takes the requested ones as allocated.
+    pub(super) fn adopted(&self) -> Self {
+        let mut adopted = self.with_label();
+        if self.addresses.is_none()
+            && let Some(request) = self.request()
+        {
+            adopted.addresses = Some(request.clone());
+            adopted.from_pool = Some(request.clone());
+        }
+        adopted
     }
 
     /// Returns a copy with the allocated `addresses`.
@@ -165,9 +203,8 @@ impl AddressFields {
     /// Returns a copy without Go's finalizer; `None` if there is nothing to remove.
     pub(super) fn without_finalizer(&self) -> Option<Self> {
         let mut released = self.clone();
-        released.finalizers.retain(|it| it != FINALIZER);
-        let is_ours = self.label.as_deref() == Some(OURS);
-        (is_ours && released != *self).then_some(released)
+        released.finalizers.retain(|finalizer| finalizer != FINALIZER);
+        (self.is_labelled() && released != *self).then_some(released)
     }
 
     /// A merge patch that applies only if the `resourceVersion` is still `version`.
@@ -193,6 +230,23 @@ fn first_address(addresses: &str) -> Option<&str> {
     addresses.split(',').next().map(str::trim)
 }
 
+fn non_blank(text: Option<&String>) -> Option<String> {
+    text.filter(|text| !text.trim().is_empty()).cloned()
+}
+
+fn annotation(object: &Object, key: &str) -> Option<String> {
+    non_blank(object.annotations().get(key))
+}
+
+fn metallb_annotation(object: &Object, name: &str) -> Option<String> {
+    let annotations = object.annotations();
+    non_blank(METALLB.iter().find_map(|prefix| annotations.get(&format!("{prefix}{name}"))))
+}
+
+fn is_metallb_key(key: &str) -> bool {
+    METALLB.iter().any(|prefix| key.starts_with(prefix))
+}
+
 impl Cached for Service {
     type Object = Object;
     type Name = Name;
@@ -204,58 +258,37 @@ impl Cached for Service {
     /// A Service changed to another type keeps its allocated addresses, in case it changes back.
     fn read(object: &Object) -> Option<Self> {
         let Object { metadata, spec, status } = object;
-        let text = |text: Option<&String>| text.filter(|text| !text.trim().is_empty()).cloned();
-        let annotation = |key: &str| text(object.annotations().get(key));
-        let of_metallb = |name: &str| {
-            text(
-                METALLB
-                    .iter()
-                    .find_map(|prefix| object.annotations().get(&format!("{prefix}{name}"))),
-            )
-        };
-        let assignment = AddressFields {
-            requested: of_metallb("loadBalancerIPs"),
-            status: None,
-            addresses: annotation(ADDRESSES),
-            address: text(spec.load_balancer_ip.as_ref()),
-            from_pool: annotation(FROM_POOL),
-            interface: annotation(INTERFACE),
-            label: object.labels().get(LABEL).cloned(),
-            finalizers: object.finalizers().to_vec(),
-        };
-        let balances = spec.kind == "LoadBalancer";
-        if !balances && assignment.label.as_deref() != Some(OURS) {
+        let assignment = AddressFields::read(object);
+        let is_load_balancer = spec.kind == "LoadBalancer";
+        if !is_load_balancer && !assignment.is_labelled() {
             return None;
         }
+
         let mut families: Vec<Family> =
-            spec.ip_families.iter().filter_map(|it| Family::read(it)).collect();
+            spec.ip_families.iter().filter_map(|family| Family::read(family)).collect();
         if families.is_empty() {
             // Services from before dual-stack support have no `ipFamilies`.
             families.push(Family::V4);
         }
-        let ingress_ips =
-            status.load_balancer.ingress.iter().filter_map(|it| it.ip.as_ref()?.parse().ok());
-        let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
-        let sharing = of_metallb("allow-shared-ip").map(|key| Sharing {
-            key: (key, if is_local { spec.selector.clone() } else { Labels::new() }),
-            ports: spec.ports.iter().map(|it| (it.protocol.clone(), it.port)).collect(),
-        });
-        let pool = annotation("kube-vip.io/pool").or_else(|| of_metallb("address-pool"));
+
+        let ingress = &status.load_balancer.ingress;
+        let ingress_ips = ingress.iter().filter_map(|entry| entry.ip.as_ref()?.parse().ok());
+        let pool = annotation(object, "kube-vip.io/pool")
+            .or_else(|| metallb_annotation(object, "address-pool"));
+        let ignore = annotation(object, "kube-vip.io/ignore");
+
         Some(Self {
             labels: object.labels().clone(),
             pool: pool.map(|name| name.trim().to_owned()),
-            sharing,
-            is_from_metallb: object
-                .annotations()
-                .keys()
-                .any(|key| METALLB.iter().any(|it| key.starts_with(it))),
+            sharing: Sharing::read(object),
+            is_from_metallb: object.annotations().keys().any(|key| is_metallb_key(key)),
             uid: object.uid().unwrap_or_default().into(),
             version: object.resource_version(),
             created: metadata.creation_timestamp.clone(),
-            stays: balances && metadata.deletion_timestamp.is_none(),
-            ignored: annotation("kube-vip.io/ignore").and_then(|it| boolean(&it)) == Some(true),
+            stays: is_load_balancer && metadata.deletion_timestamp.is_none(),
+            ignored: ignore.and_then(|text| boolean(&text)) == Some(true),
             class: spec.load_balancer_class.clone(),
-            ports: spec.ports.iter().filter_map(|it| u16::try_from(it.port?).ok()).collect(),
+            ports: spec.ports.iter().filter_map(|port| u16::try_from(port.port?).ok()).collect(),
             families,
             needs_all: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
             ingress_ips: ingress_ips.collect(),

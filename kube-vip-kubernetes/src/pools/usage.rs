@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use kube_vip_types::pools::{Family, Pool};
+use kube_vip_types::pools::Family;
 use serde::{Deserialize, Serialize};
 
 use super::policy::Policy;
@@ -27,24 +27,35 @@ pub struct PoolUsage {
 
 impl Policy {
     pub fn usage(&self, used: &BTreeSet<IpAddr>) -> Vec<PoolUsage> {
-        let named =
-            self.pools().map(|(name, it)| (name, &it.ranges[..], it.is_metallb, it.auto_assign));
-        let by_namespace = self.by_namespace.valid();
-        let by_namespace = by_namespace
-            .map(|(key, it)| (key, std::slice::from_ref(it), false, self.metallb.is_none()));
-        let all = named.chain(by_namespace).flat_map(|(name, ranges, is_metallb, auto_assign)| {
-            let sum = |count: &dyn Fn(&Pool) -> u64| {
-                ranges.iter().map(count).fold(0, u64::saturating_add)
-            };
-            [Family::V4, Family::V6].map(|family| PoolUsage {
-                name: name.to_owned(),
-                source: if is_metallb { "IPAddressPool" } else { "ConfigMap" }.to_owned(),
-                family: family.to_string(),
-                used: sum(&|range| range.count(family, used)),
-                size: sum(&|range| range.size(family)),
-                auto_assign,
-            })
-        });
-        all.filter(|usage| usage.size > 0).collect()
+        let named = self
+            .pools()
+            .map(|(name, pool)| (name, &pool.ranges[..], pool.is_metallb, pool.auto_assign));
+        let by_namespace = self
+            .by_namespace
+            .valid()
+            .map(|(key, pool)| (key, std::slice::from_ref(pool), false, self.metallb.is_none()));
+
+        let mut usages = Vec::new();
+        for (name, ranges, is_metallb, auto_assign) in named.chain(by_namespace) {
+            let source = if is_metallb { "IPAddressPool" } else { "ConfigMap" };
+            for family in [Family::V4, Family::V6] {
+                let sizes = ranges.iter().map(|range| range.size(family));
+                let size = sizes.fold(0, u64::saturating_add);
+                if size == 0 {
+                    continue;
+                }
+
+                let counts = ranges.iter().map(|range| range.count(family, used));
+                usages.push(PoolUsage {
+                    name: name.to_owned(),
+                    source: source.to_owned(),
+                    family: family.to_string(),
+                    used: counts.fold(0, u64::saturating_add),
+                    size,
+                    auto_assign,
+                });
+            }
+        }
+        usages
     }
 }

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 use super::named::{candidates, permit};
-use super::{AddressFields, Addresses, Allocation, Family, Name, Problem, Service};
+use super::{AddressFields, Addresses, Allocation, Family, Name, Problem, Service, has_family};
+use crate::pools::policy::{NamedPool, Policy};
 
 type Entry<'a> = (&'a Name, &'a Service);
 
@@ -17,79 +18,118 @@ impl<'a> Pass<'a> {
     /// Takes the addresses that stay. This comes first, so that no other Service can displace one by asking for it.
     pub(super) fn keep(mut services: Vec<Entry<'a>>, addresses: &mut Addresses<'a>) -> Self {
         // Of Services that can no longer share an address, the one that was edited last loses it.
-        services.sort_by_key(|(_, it)| (it.version.as_ref().map(String::len), &it.version));
-        let (kept, waiting) = services.into_iter().partition(|(name, service)| {
-            let stays = addresses.may_keep(&name.namespace, service);
-            service
-                .ingress_ips
-                .iter()
-                .filter(|_| stays)
-                .for_each(|it| addresses.take(*it, service, false));
-            stays
+        services.sort_by_key(|(_, service)| {
+            (service.version.as_ref().map(String::len), &service.version)
         });
+
+        let mut kept = Vec::new();
+        let mut waiting = Vec::new();
+        for (name, service) in services {
+            if addresses.may_keep(&name.namespace, service) {
+                addresses.take_all(&service.ingress_ips, service, false);
+                kept.push((name, service));
+            } else {
+                waiting.push((name, service));
+            }
+        }
         Self { kept, waiting }
     }
 
     pub(super) fn finish(mut self, addresses: &mut Addresses<'a>, allocation: &mut Allocation) {
         let policy = addresses.policy;
-        let mut assign =
-            |(name, service): Entry<'_>, new: Vec<IpAddr>, problem: Option<Problem>| {
-                allocation.problems.extend(problem.map(|it| (name.clone(), it)));
-                if new != service.ingress_ips {
-                    let pool = new.first().and_then(|it| Some(policy.pool_of(*it)?.0.to_owned()));
-                    let fields =
-                        AddressFields { status: Some((new, pool)), ..service.assignment.clone() };
-                    allocation.wanted.insert(name.clone(), fields);
+        self.waiting.sort_by_key(|(name, service)| {
+            let has_no_request = request(service) == Ok(None);
+            (has_no_request, service.ingress_ips.is_empty(), &service.created, *name)
+        });
+
+        for (name, service) in self.waiting {
+            let assigned = match addresses.assign(&name.namespace, service) {
+                Ok(assigned) => assigned,
+                Err(problem) => {
+                    allocation.problems.insert(name.clone(), problem);
+                    Vec::new()
                 }
             };
-        self.waiting.sort_by_key(|(name, it)| {
-            (request(it) == Ok(None), it.ingress_ips.is_empty(), &it.created, *name)
-        });
-        for entry @ (name, service) in self.waiting {
-            match addresses.assign(&name.namespace, service) {
-                Ok(new) => assign(entry, new, None),
-                Err(problem) => assign(entry, Vec::new(), Some(problem)),
-            }
+            allocation.set_status(policy, name, service, assigned);
         }
-        for entry @ (_, service) in self.kept {
-            let (mut all, request) = (service.ingress_ips.clone(), request(service));
-            if let (&[first], Ok(None)) = (&all[..], &request)
-                && let Some(family) = service.families.iter().find(|it| **it != Family::of(first))
-                && let Some(second) =
-                    policy.pool_of(first).and_then(|it| addresses.find_named(it, *family, service))
-            {
-                addresses.take(second, service, false);
-                all.push(second);
+
+        for (name, service) in self.kept {
+            let mut assigned = service.ingress_ips.clone();
+            match request(service) {
+                Ok(None) => assigned.extend(addresses.take_second_family(service)),
+                Ok(Some(_)) => {}
+                Err(problem) => {
+                    allocation.problems.insert(name.clone(), problem);
+                }
             }
-            assign(entry, all, request.err());
+            allocation.set_status(policy, name, service, assigned);
         }
+    }
+}
+
+impl Allocation {
+    /// Schedules an update of the Service's status, unless it has these addresses already.
+    fn set_status(
+        &mut self,
+        policy: &Policy,
+        name: &Name,
+        service: &Service,
+        addresses: Vec<IpAddr>,
+    ) {
+        if addresses == service.ingress_ips {
+            return;
+        }
+
+        let pool = addresses.first().and_then(|address| policy.pool_of(*address));
+        let pool_name = pool.map(|(pool_name, _)| pool_name.to_owned());
+        let fields =
+            AddressFields { status: Some((addresses, pool_name)), ..service.assignment.clone() };
+        self.wanted.insert(name.clone(), fields);
     }
 }
 
 impl Addresses<'_> {
     fn may_keep(&self, namespace: &str, service: &Service) -> bool {
         let own = &service.ingress_ips;
-        let is_same = |wanted: Vec<IpAddr>| {
-            wanted.len() == own.len() && wanted.iter().all(|it| own.contains(it))
-        };
-        let is_unknown = own.iter().any(|it| self.policy.pool_of(*it).is_none());
-        !own.is_empty()
-            && request(service).ok().flatten().is_none_or(is_same)
-            && (is_unknown && !self.policy.has_all_pools
-                || matches!(
-                    self.check(own, namespace, service),
-                    Ok(()) | Err(Problem::NamespacePending)
-                ))
+        if own.is_empty() {
+            return false;
+        }
+
+        if let Ok(Some(requested)) = request(service) {
+            let is_same = requested.len() == own.len()
+                && requested.iter().all(|address| own.contains(address));
+            if !is_same {
+                return false;
+            }
+        }
+
+        let is_unknown = own.iter().any(|address| self.policy.pool_of(*address).is_none());
+        if is_unknown && !self.policy.has_all_pools {
+            return true;
+        }
+        matches!(self.check(own, namespace, service), Ok(()) | Err(Problem::NamespacePending))
     }
 
     fn assign(&mut self, namespace: &str, service: &Service) -> Result<Vec<IpAddr>, Problem> {
-        let Some(wanted) = request(service)? else {
-            return self
-                .allocate_from_named_pools(&candidates(self.policy, namespace, service)?, service);
+        let Some(requested) = request(service)? else {
+            let pools = candidates(self.policy, namespace, service)?;
+            return self.allocate_from_named_pools(&pools, service);
         };
-        self.check(&wanted, namespace, service)?;
-        wanted.iter().for_each(|address| self.take(*address, service, false));
-        Ok(wanted)
+
+        self.check(&requested, namespace, service)?;
+        self.take_all(&requested, service, false);
+        Ok(requested)
+    }
+
+    /// For a dual-stack Service with a single address, takes one of the other IP family from the same pool.
+    fn take_second_family(&mut self, service: &Service) -> Option<IpAddr> {
+        let &[first] = service.ingress_ips.as_slice() else { return None };
+        let family = service.families.iter().find(|family| **family != Family::of(first))?;
+        let pool = self.policy.pool_of(first)?;
+
+        let second = self.find_named(pool, *family, service)?;
+        self.take(second, service, false);
+        Some(second)
     }
 
     fn check(
@@ -98,38 +138,44 @@ impl Addresses<'_> {
         namespace: &str,
         service: &Service,
     ) -> Result<(), Problem> {
-        let list = || Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(",");
-        let covered = service
-            .families
-            .iter()
-            .filter(|family| addresses.iter().any(|it| Family::of(*it) == **family));
-        if covered.count() < addresses.len()
-            || service.needs_all && addresses.len() < service.families.len()
-        {
+        let covered = service.families.iter().filter(|family| has_family(addresses, **family));
+        let has_surplus = covered.count() < addresses.len();
+        let lacks_family = service.needs_all && addresses.len() < service.families.len();
+        if has_surplus || lacks_family {
             return Err(Problem::Refused(format!(
                 "{} does not match ipFamilies; request one address of each",
-                list()
+                comma_separated(addresses)
             )));
         }
-        let pool =
-            self.policy.pools().find(|(_, pool)| addresses.iter().all(|it| pool.contains(*it)));
-        let pool = pool.ok_or_else(|| {
-            Problem::Refused(format!(
+
+        let contains_all =
+            |pool: &NamedPool| addresses.iter().all(|address| pool.contains(*address));
+        let Some((pool_name, pool)) = self.policy.pools().find(|(_, pool)| contains_all(pool))
+        else {
+            return Err(Problem::Refused(format!(
                 "no address pool contains {}; extend one, or request another address",
-                list()
-            ))
-        })?;
-        if let Some(address) = addresses.iter().find(|it| !self.is_available(it, service)) {
+                comma_separated(addresses)
+            )));
+        };
+
+        if let Some(address) = addresses.iter().find(|address| !self.is_available(address, service))
+        {
             if self.reserved.contains(address) {
-                return Err(Problem::Reserved { key: pool.0.to_owned(), address: *address });
+                return Err(Problem::Reserved { key: pool_name.to_owned(), address: *address });
             }
             return Err(Problem::Refused(format!(
                 "{address} is in use; to share it, Services need the same metallb.io/allow-shared-ip, \
                  different ports, and either externalTrafficPolicy Cluster or equal selectors"
             )));
         }
-        permit(self.policy, pool, namespace, service)
+
+        permit(self.policy, (pool_name, pool), namespace, service)
     }
+}
+
+fn comma_separated(addresses: &[IpAddr]) -> String {
+    let texts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+    texts.join(",")
 }
 
 fn request(service: &Service) -> Result<Option<Vec<IpAddr>>, Problem> {
@@ -142,12 +188,13 @@ fn request(service: &Service) -> Result<Option<Vec<IpAddr>>, Problem> {
             return Err(Problem::Refused(why.to_owned()));
         }
     };
-    text.split(',').map(|word| word.trim().parse()).collect::<Result<_, _>>().map(Some).map_err(
-        |_| {
-            let shown: String = text.chars().take(100).collect();
-            Problem::Refused(format!(
-                "invalid address request {shown:?}; write IP addresses, separated by a comma"
-            ))
-        },
-    )
+
+    let parsed: Result<Vec<IpAddr>, _> = text.split(',').map(|word| word.trim().parse()).collect();
+    let Ok(addresses) = parsed else {
+        let shown: String = text.chars().take(100).collect();
+        return Err(Problem::Refused(format!(
+            "invalid address request {shown:?}; write IP addresses, separated by a comma"
+        )));
+    };
+    Ok(Some(addresses))
 }

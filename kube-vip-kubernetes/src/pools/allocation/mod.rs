@@ -28,6 +28,19 @@ pub(super) struct Allocation {
     pub(super) problems: BTreeMap<Name, Problem>,
 }
 
+impl Allocation {
+    fn insert(&mut self, name: &Name, result: Result<AddressFields, Problem>) {
+        match result {
+            Ok(fields) => {
+                self.wanted.insert(name.clone(), fields);
+            }
+            Err(problem) => {
+                self.problems.insert(name.clone(), problem);
+            }
+        }
+    }
+}
+
 /// Allocates addresses to managed Services that have none. `reserved` addresses are never allocated.
 pub(super) fn allocate<'a>(
     services: impl Iterator<Item = (&'a Name, &'a Service)>,
@@ -36,88 +49,68 @@ pub(super) fn allocate<'a>(
     reserved: impl Iterator<Item = IpAddr>,
 ) -> Allocation {
     let mut allocation = Allocation::default();
-    let pools = &policy.by_namespace;
-    let (taken, free, free_named) = Default::default();
     let reserved = reserved.filter(|address| policy.node_ports(*address).is_none()).collect();
-    let mut addresses = Addresses { policy, pools, reserved, taken, free, free_named };
-    let (in_status, services): (Vec<_>, Vec<_>) = services.partition(|(_, it)| {
-        policy.metallb.is_some() && is_ours(it) && it.stays && it.assignment.addresses.is_none()
+    let mut addresses = Addresses::new(policy, reserved);
+
+    let (in_status, services): (Vec<_>, Vec<_>) = services.partition(|(_, service)| {
+        policy.metallb.is_some()
+            && is_ours(service)
+            && service.stays
+            && service.assignment.addresses.is_none()
     });
     let in_status = in_status::Pass::keep(in_status, &mut addresses);
     addresses.taken.extend(addresses.reserved.iter().map(|address| (*address, Taken::Whole)));
-    let (mut waiting, mut given) = (Vec::new(), Vec::new());
+
+    let mut waiting = Vec::new();
+    let mut allocated = Vec::new();
     for (name, service) in services {
         let ours = is_ours(service);
-        let moved = service.assignment.with_changed_request().filter(|_| ours && service.stays);
+        let is_managed = ours && service.stays;
+        let moved = if is_managed { service.assignment.with_changed_request() } else { None };
         let assignment = moved.as_ref().unwrap_or(&service.assignment);
-        let is_waiting = ours
-            && service.stays
-            && assignment.addresses.is_none()
-            && assignment.request().is_none();
-        if is_waiting {
+        if is_managed && assignment.addresses.is_none() && assignment.request().is_none() {
             waiting.push((name, service));
             continue;
         }
-        let shares = ours && pools.allows_sharing(&name.namespace);
-        let own: Vec<IpAddr> = assignment.specified_addresses().collect();
-        // Leased addresses, and those of other load balancers, are only in the status.
-        let in_status = !ours || own.is_empty() || own.iter().any(IpAddr::is_unspecified);
-        let held = own.iter().chain(service.ingress_ips.iter().filter(|_| in_status));
-        held.for_each(|address| addresses.take(*address, service, shares));
-        let wanted = if !service.stays {
-            assignment.without_finalizer()
-        } else if ours {
-            let filled = assignment.request().cloned().filter(|_| assignment.addresses.is_none());
-            let addresses = assignment.addresses.clone().or_else(|| filled.clone());
-            let from_pool = filled.or_else(|| assignment.from_pool.clone());
-            let wanted = AddressFields { addresses, from_pool, ..assignment.with_label() };
+
+        addresses.take_held(&name.namespace, service, assignment, ours);
+        if is_managed {
+            let wanted = assignment.adopted();
             if wanted.allocated_addresses().is_some() {
-                given.push((name, service, wanted.clone()));
+                allocated.push((name, service, wanted.clone()));
             }
-            Some(wanted).filter(|wanted| *wanted != service.assignment)
-        } else {
-            None
-        };
-        allocation.wanted.extend(wanted.map(|wanted| (name.clone(), wanted)));
-    }
-    for (name, service, assignment) in given {
-        match addresses.complete(&name.namespace, service, &assignment) {
-            Ok(Some(assignment)) => drop(allocation.wanted.insert(name.clone(), assignment)),
-            Ok(None) => {}
-            Err(problem) => drop(allocation.problems.insert(name.clone(), problem)),
+            if wanted != service.assignment {
+                allocation.wanted.insert(name.clone(), wanted);
+            }
+        } else if !service.stays
+            && let Some(released) = assignment.without_finalizer()
+        {
+            allocation.wanted.insert(name.clone(), released);
         }
     }
+
+    for (name, service, assignment) in allocated {
+        if let Some(result) = addresses.complete(&name.namespace, service, &assignment).transpose()
+        {
+            allocation.insert(name, result);
+        }
+    }
+
     // Services with an address in their status go first, so that they keep it if it is in their pool.
     waiting
         .sort_by_key(|(name, service)| (service.ingress_ips.is_empty(), &service.created, *name));
     for (name, service) in waiting {
-        if addresses.is_inherited(&name.namespace, service) {
-            // A request in the spec would keep the user from replacing the address later.
-            let kept = service.assignment.with_addresses(&service.ingress_ips, None);
-            allocation.wanted.insert(name.clone(), AddressFields { address: None, ..kept });
-            for address in &service.ingress_ips {
-                addresses.take(*address, service, false);
-            }
-            continue;
-        }
-
-        match addresses.allocate_addresses(&name.namespace, service) {
-            Ok(given) => {
-                let interface = pools.interface(&name.namespace);
-                let assignment = addresses.record(service, &service.assignment, &given, interface);
-                allocation.wanted.insert(name.clone(), assignment);
-            }
-            Err(problem) => {
-                // The Service keeps using the addresses in its status.
-                service.ingress_ips.iter().for_each(|it| addresses.take(*it, service, false));
-                allocation.problems.insert(name.clone(), problem);
-            }
-        }
+        allocation.insert(name, addresses.allocate_to_waiting(&name.namespace, service));
     }
-    if policy.metallb.as_ref().is_some_and(|it| !it.has_controller) {
+
+    if policy.metallb.as_ref().is_some_and(|metallb| !metallb.has_controller) {
         in_status.finish(&mut addresses, &mut allocation);
     }
     allocation
+}
+
+fn has_family(addresses: &[IpAddr], family: Family) -> bool {
+    addresses.iter().any(|address| Family::of(*address) == family)
 }
 
 /// How much of an address is taken.
@@ -134,6 +127,12 @@ enum Taken {
 /// The addresses of a pool that this pass has not examined yet.
 type Free<'a> = Peekable<Box<dyn Iterator<Item = IpAddr> + 'a>>;
 
+/// Advances `free` to its first address that is not taken, and leaves that one in it.
+fn first_untaken(free: &mut Free<'_>, taken: &BTreeMap<IpAddr, Taken>) -> Option<IpAddr> {
+    while free.next_if(|address| taken.contains_key(address)).is_some() {}
+    free.peek().copied()
+}
+
 struct Addresses<'a> {
     policy: &'a Policy,
     pools: &'a Pools,
@@ -144,19 +143,31 @@ struct Addresses<'a> {
 }
 
 impl<'a> Addresses<'a> {
+    fn new(policy: &'a Policy, reserved: BTreeSet<IpAddr>) -> Self {
+        Self {
+            policy,
+            pools: &policy.by_namespace,
+            reserved,
+            taken: BTreeMap::new(),
+            free: BTreeMap::new(),
+            free_named: BTreeMap::new(),
+        }
+    }
+
     fn take(&mut self, address: IpAddr, service: &Service, shares: bool) {
         // All Services share a node's address. Admission settles conflicts between their ports.
         if self.policy.node_ports(address).is_some() {
             return;
         }
 
-        let new = match &service.sharing {
-            _ if shares && self.policy.pool_of(address).is_none() => {
-                Taken::Ports(service.ports.clone())
-            }
-            Some(sharing) => Taken::Keyed(sharing.clone()),
-            None => Taken::Whole,
+        let new = if shares && self.policy.pool_of(address).is_none() {
+            Taken::Ports(service.ports.clone())
+        } else if let Some(sharing) = &service.sharing {
+            Taken::Keyed(sharing.clone())
+        } else {
+            Taken::Whole
         };
+
         match self.taken.entry(address) {
             Entry::Vacant(entry) => {
                 entry.insert(new);
@@ -168,6 +179,56 @@ impl<'a> Addresses<'a> {
                 }
                 (all, _) => *all = Taken::Whole,
             },
+        }
+    }
+
+    fn take_all(&mut self, addresses: &[IpAddr], service: &Service, shares: bool) {
+        for address in addresses {
+            self.take(*address, service, shares);
+        }
+    }
+
+    /// Takes the addresses that a Service already uses.
+    fn take_held(
+        &mut self,
+        namespace: &str,
+        service: &Service,
+        assignment: &AddressFields,
+        is_ours: bool,
+    ) {
+        let shares = is_ours && self.pools.allows_sharing(namespace);
+        let specified: Vec<IpAddr> = assignment.specified_addresses().collect();
+        self.take_all(&specified, service, shares);
+
+        // Leased addresses, and those of other load balancers, are only in the status.
+        if !is_ours || specified.is_empty() || specified.iter().any(IpAddr::is_unspecified) {
+            self.take_all(&service.ingress_ips, service, shares);
+        }
+    }
+
+    /// Gives addresses to a Service that specifies none.
+    fn allocate_to_waiting(
+        &mut self,
+        namespace: &str,
+        service: &Service,
+    ) -> Result<AddressFields, Problem> {
+        if self.is_inherited(namespace, service) {
+            self.take_all(&service.ingress_ips, service, false);
+            // A request in the spec would keep the user from replacing the address later.
+            let kept = service.assignment.with_addresses(&service.ingress_ips, None);
+            return Ok(AddressFields { address: None, ..kept });
+        }
+
+        match self.allocate_addresses(namespace, service) {
+            Ok(given) => {
+                let interface = self.pools.interface(namespace);
+                Ok(self.updated_fields(service, &service.assignment, &given, interface))
+            }
+            Err(problem) => {
+                // The Service keeps using the addresses in its status.
+                self.take_all(&service.ingress_ips, service, false);
+                Err(problem)
+            }
         }
     }
 
@@ -188,15 +249,17 @@ impl<'a> Addresses<'a> {
     }
 
     /// Only addresses from the cloud provider's keys go into the spec, where MetalLB would take them for a request.
-    fn record(
+    fn updated_fields(
         &self,
         service: &Service,
         fields: &AddressFields,
         addresses: &[IpAddr],
         interface: Option<&str>,
     ) -> AddressFields {
-        let is_named = addresses.iter().any(|it| self.policy.pool_of(*it).is_some());
-        let mut given = fields.with_addresses(addresses, interface.filter(|_| !is_named));
+        let is_named = addresses.iter().any(|address| self.policy.pool_of(*address).is_some());
+        let interface = if is_named { None } else { interface };
+
+        let mut given = fields.with_addresses(addresses, interface);
         if is_named || service.is_from_metallb {
             given.address.clone_from(&fields.address);
         }
@@ -211,49 +274,69 @@ impl<'a> Addresses<'a> {
         assignment: &AddressFields,
     ) -> Result<Option<AddressFields>, Problem> {
         let own: Vec<IpAddr> = assignment.specified_addresses().collect();
-        let current = own.first().and_then(|it| Some(self.policy.pool_of(*it)?.0));
-        if self.uses_named_pools(service)
-            && service.pool.as_deref().is_some_and(|it| Some(it) != current)
-        {
+        let current_pool = own.first().and_then(|address| self.policy.pool_of(*address));
+        let current_pool = current_pool.map(|(name, _)| name);
+
+        let requests_other_pool = service.pool.is_some() && service.pool.as_deref() != current_pool;
+        if self.uses_named_pools(service) && requests_other_pool {
             if assignment.request().is_some() {
                 let why = "its address is not in the requested pool; remove spec.loadBalancerIP, or the annotation loadBalancerIPs";
                 return Err(Problem::Refused(why.to_owned()));
             }
             let new = self.allocate_addresses(namespace, service)?;
-            return Ok(Some(self.record(service, assignment, &new, None)));
+            return Ok(Some(self.updated_fields(service, assignment, &new, None)));
         }
-        let has = |family: &Family| own.iter().any(|address| Family::of(*address) == *family);
-        let lacks: Vec<Family> = service.families.iter().copied().filter(|it| !has(it)).collect();
-        if !lacks.is_empty() && !own.is_empty() && assignment.requested.is_none() {
-            let service =
-                Service { families: lacks, pool: current.map(str::to_owned), ..service.clone() };
+
+        let missing: Vec<Family> =
+            service.families.iter().copied().filter(|family| !has_family(&own, *family)).collect();
+        if !missing.is_empty() && !own.is_empty() && assignment.requested.is_none() {
+            let pool = current_pool.map(str::to_owned);
+            let service = Service { families: missing, pool, ..service.clone() };
             return match self.allocate_addresses(namespace, &service) {
                 Ok(more) => {
-                    Ok(Some(self.record(&service, assignment, &[own, more].concat(), None)))
+                    let all = [own, more].concat();
+                    Ok(Some(self.updated_fields(&service, assignment, &all, None)))
                 }
                 Err(problem) if service.needs_all => Err(problem),
                 // The Service does not require dual-stack.
                 Err(_) => Ok(None),
             };
         }
-        if current.is_some() {
-            return Ok(None);
+
+        if current_pool.is_none() {
+            self.check_in_namespace_pool(namespace, assignment, &own)?;
         }
+        Ok(None)
+    }
+
+    fn check_in_namespace_pool(
+        &self,
+        namespace: &str,
+        assignment: &AddressFields,
+        addresses: &[IpAddr],
+    ) -> Result<(), Problem> {
         let Ok((key, pool)) = self.pools.of(namespace) else {
             // With a request, assume that the address was set on purpose.
-            let orphan = own.first().filter(|_| assignment.request().is_none());
-            return orphan.map_or(Ok(None), |address| Err(Problem::Orphaned(*address)));
+            if assignment.request().is_none()
+                && let Some(address) = addresses.first()
+            {
+                return Err(Problem::Orphaned(*address));
+            }
+            return Ok(());
         };
-        let is_outside = |address: &&IpAddr| !pool.contains(**address);
-        match own.iter().find(is_outside).filter(|_| assignment.from_pool.is_some()) {
-            Some(address) => Err(Problem::Outside { key: key.to_owned(), address: *address }),
-            None => Ok(None),
+
+        if assignment.from_pool.is_some()
+            && let Some(address) = addresses.iter().find(|address| !pool.contains(**address))
+        {
+            return Err(Problem::Outside { key: key.to_owned(), address: *address });
         }
+        Ok(())
     }
 
     /// MetalLB's pool names mean nothing while there are only the cloud provider's keys.
     fn uses_named_pools(&self, service: &Service) -> bool {
-        self.policy.pools().next().is_some() || service.pool.is_some() && !service.is_from_metallb
+        let has_named_pools = self.policy.pools().next().is_some();
+        has_named_pools || (service.pool.is_some() && !service.is_from_metallb)
     }
 
     /// Allocates one address per IP family of the Service. A subset suffices unless it requires dual-stack.
@@ -265,10 +348,12 @@ impl<'a> Addresses<'a> {
         if !self.uses_named_pools(service) {
             return self.allocate_from_namespace_pool(namespace, service);
         }
+
         let mut pools = named::candidates(self.policy, namespace, service)?;
         if service.pool.is_some() || matches!(self.pools.of(namespace), Err(Problem::Missing(_))) {
             return self.allocate_from_named_pools(&pools, service);
         }
+
         pools.retain(|(_, pool)| pool.is_dedicated() || named::is_current(pool, service));
         self.allocate_from_named_pools(&pools, service)
             .or_else(|_| self.allocate_from_namespace_pool(namespace, service))
@@ -281,30 +366,31 @@ impl<'a> Addresses<'a> {
     ) -> Result<Vec<IpAddr>, Problem> {
         let (key, pool) = self.pools.of(namespace)?;
         let shares = self.pools.allows_sharing(namespace);
-        let (mut given, mut problem) = (Vec::new(), None);
-        for family in &service.families {
-            match pool.dhcp(*family).or_else(|| self.find((key, pool), *family, service, shares)) {
-                Some(address) => given.push(address),
-                None => {
-                    let ranges = std::iter::once(pool);
-                    problem.get_or_insert(Problem::no_address(
-                        key.to_owned(),
-                        ranges,
-                        *family,
-                        &self.reserved,
-                    ));
-                }
+
+        let mut given = Vec::new();
+        let mut first_problem = None;
+        for &family in &service.families {
+            let found =
+                pool.dhcp(family).or_else(|| self.find((key, pool), family, service, shares));
+            if let Some(address) = found {
+                given.push(address);
+            } else if first_problem.is_none() {
+                let ranges = std::iter::once(pool);
+                first_problem =
+                    Some(Problem::no_address(key.to_owned(), ranges, family, &self.reserved));
             }
         }
-        match problem {
-            Some(problem) if given.is_empty() || service.needs_all => Err(problem),
-            _ => {
-                given.iter().for_each(|address| self.take(*address, service, shares));
-                Ok(given)
-            }
+
+        if let Some(problem) = first_problem
+            && (given.is_empty() || service.needs_all)
+        {
+            return Err(problem);
         }
+        self.take_all(&given, service, shares);
+        Ok(given)
     }
 
+    /// Prefers the Service's present address, then one that it can share, then a free one.
     fn find(
         &mut self,
         (key, pool): (&'a str, &'a Pool),
@@ -313,33 +399,43 @@ impl<'a> Addresses<'a> {
         shares: bool,
     ) -> Option<IpAddr> {
         let descends = self.pools.is_descending();
-        let Self { taken, free, .. } = self;
         let fits = |address: &IpAddr| {
             pool.contains(*address)
                 && Family::of(*address) == family
-                && match taken.get(address) {
-                    None => true,
-                    Some(Taken::Ports(ports)) => {
-                        shares && family == Family::V4 && ports.is_disjoint(&service.ports)
-                    }
-                    Some(Taken::Keyed(all)) => all.admits(service),
-                    Some(Taken::Whole) => false,
-                }
+                && self.has_room(address, service, shares)
         };
-        let kept = service.ingress_ips.iter().copied().find(fits);
-        let shares = shares || service.sharing.is_some();
-        let mut common = taken.keys().copied().filter(|address| shares && fits(address));
-        let common = || if descends { common.next_back() } else { common.next() };
-        kept.or_else(common).or_else(|| {
-            let free = free.entry((key, family)).or_insert_with(|| {
-                let all = pool.addresses(family);
-                let all: Box<dyn Iterator<Item = IpAddr>> =
-                    if descends { Box::new(all.rev()) } else { Box::new(all) };
-                all.peekable()
-            });
-            while free.next_if(|address| taken.contains_key(address)).is_some() {}
-            free.peek().copied()
-        })
+
+        if let Some(present) = service.ingress_ips.iter().copied().find(fits) {
+            return Some(present);
+        }
+
+        if shares || service.sharing.is_some() {
+            let mut shareable = self.taken.keys().copied().filter(fits);
+            let shared = if descends { shareable.next_back() } else { shareable.next() };
+            if shared.is_some() {
+                return shared;
+            }
+        }
+
+        let free = self.free.entry((key, family)).or_insert_with(|| {
+            let all = pool.addresses(family);
+            let all: Box<dyn Iterator<Item = IpAddr>> =
+                if descends { Box::new(all.rev()) } else { Box::new(all) };
+            all.peekable()
+        });
+        first_untaken(free, &self.taken)
+    }
+
+    /// Whether an address of a namespace's pool is free, or the Service may share it.
+    fn has_room(&self, address: &IpAddr, service: &Service, shares: bool) -> bool {
+        match self.taken.get(address) {
+            None => true,
+            Some(Taken::Ports(ports)) => {
+                shares && Family::of(*address) == Family::V4 && ports.is_disjoint(&service.ports)
+            }
+            Some(Taken::Keyed(sharing)) => sharing.admits(service),
+            Some(Taken::Whole) => false,
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::super::policy::{NamedPool, Policy};
-use super::{Addresses, Family, Problem, Service, Taken};
+use super::{Addresses, Family, Problem, Service, Taken, first_untaken};
 
 pub(super) type Named<'a> = (&'a str, &'a NamedPool);
 
@@ -14,22 +14,33 @@ pub(super) fn permit(
     namespace: &str,
     service: &Service,
 ) -> Result<(), Problem> {
-    let why = match &service.pool {
-        Some(requested) if requested != name => format!(
+    if service.pool.as_ref().is_some_and(|requested| requested != name) {
+        return Err(Problem::Refused(format!(
             "the address is in pool {name}, not in the requested pool; remove one of the two requests"
-        ),
-        _ if !pool.services.matches(&service.labels) => format!(
+        )));
+    }
+
+    if !pool.services.matches(&service.labels) {
+        return Err(Problem::Refused(format!(
             "pool {name} is only for Services with the labels {}; add them, or use another pool",
             pool.services
-        ),
-        _ if pool.has_node_addresses() && !service.ports.is_subset(&pool.node_ports) => format!(
+        )));
+    }
+
+    if pool.has_node_addresses() && !service.ports.is_subset(&pool.node_ports) {
+        return Err(Problem::Refused(format!(
             "pool {name} has nodes' addresses, and allows only the ports {:?}; allow the others, or use another pool",
             Vec::from_iter(&pool.node_ports)
-        ),
-        _ if policy.admits(pool, namespace).ok_or(Problem::NamespacePending)? => return Ok(()),
-        _ => format!("pool {name} is reserved for other namespaces; use another pool"),
-    };
-    Err(Problem::Refused(why))
+        )));
+    }
+
+    let is_admitted = policy.admits(pool, namespace).ok_or(Problem::NamespacePending)?;
+    if !is_admitted {
+        return Err(Problem::Refused(format!(
+            "pool {name} is reserved for other namespaces; use another pool"
+        )));
+    }
+    Ok(())
 }
 
 /// The pools to try, in order: the requested one; or the one of its present address, then the dedicated ones by
@@ -39,27 +50,39 @@ pub(super) fn candidates<'a>(
     namespace: &str,
     service: &Service,
 ) -> Result<Vec<Named<'a>>, Problem> {
-    if let Some(name) = &service.pool {
-        let pool = policy.pools().find(|(it, _)| it == name);
-        let pool = pool.ok_or_else(|| Problem::Unknown(name.chars().take(64).collect()))?;
-        return permit(policy, pool, namespace, service).map(|()| vec![pool]);
+    if let Some(requested) = &service.pool {
+        let pool = policy.pools().find(|(name, _)| name == requested);
+        let pool = pool.ok_or_else(|| Problem::Unknown(requested.chars().take(64).collect()))?;
+        permit(policy, pool, namespace, service)?;
+        return Ok(vec![pool]);
     }
+
     let mut pools = Vec::new();
-    for pool in policy.pools().filter(|(_, it)| it.auto_assign || is_current(it, service)) {
+    for pool in policy.pools().filter(|(_, pool)| pool.auto_assign || is_current(pool, service)) {
         match permit(policy, pool, namespace, service) {
             Ok(()) => pools.push(pool),
             Err(Problem::NamespacePending) => return Err(Problem::NamespacePending),
             Err(_) => {}
         }
     }
-    pools.sort_by_key(|(_, it)| {
-        (!is_current(it, service), !it.is_dedicated(), it.priority.is_none(), it.priority)
+
+    pools.sort_by_key(|(_, pool)| {
+        (!is_current(pool, service), !pool.is_dedicated(), pool.priority.is_none(), pool.priority)
     });
     Ok(pools)
 }
 
 pub(super) fn is_current(pool: &NamedPool, service: &Service) -> bool {
     service.ingress_ips.iter().any(|address| pool.contains(*address))
+}
+
+/// Orders a pool's offer, which has an entry for each IP family of the Service. The lowest is the best.
+fn rank(offer: &[Option<IpAddr>], service: &Service) -> (bool, bool, Vec<bool>) {
+    let wants_all = service.needs_all || service.ingress_ips.len() > 1;
+    let is_incomplete = wants_all && offer.contains(&None);
+    let keeps_address = offer.iter().flatten().any(|address| service.ingress_ips.contains(address));
+    let missing_families = offer.iter().map(Option::is_none).collect();
+    (is_incomplete, !keeps_address, missing_families)
 }
 
 impl<'a> Addresses<'a> {
@@ -70,51 +93,56 @@ impl<'a> Addresses<'a> {
         pools: &[Named<'a>],
         service: &Service,
     ) -> Result<Vec<IpAddr>, Problem> {
-        let offers = pools.iter().map(|pool| {
-            Vec::from_iter(
-                service.families.iter().map(|family| self.find_named(*pool, *family, service)),
-            )
-        });
-        let wants_all = service.needs_all || service.ingress_ips.len() > 1;
-        let rank = |offer: &Vec<Option<IpAddr>>| {
-            let keeps = offer.iter().flatten().any(|it| service.ingress_ips.contains(it));
-            (
-                wants_all && offer.contains(&None),
-                !keeps,
-                Vec::from_iter(offer.iter().map(Option::is_none)),
-            )
-        };
-        let offer = offers.min_by_key(rank).ok_or(Problem::NoneAssigns)?;
+        let offers = pools.iter().map(|pool| self.offer(*pool, service));
+        let offer = offers.min_by_key(|offer| rank(offer, service)).ok_or(Problem::NoneAssigns)?;
         let given: Vec<IpAddr> = offer.iter().flatten().copied().collect();
-        if let Some((family, _)) = service.families.iter().zip(&offer).find(|it| it.1.is_none())
+
+        let missing = service.families.iter().zip(&offer).find(|(_, address)| address.is_none());
+        if let Some((family, _)) = missing
             && (given.is_empty() || service.needs_all)
         {
-            let key = Vec::from_iter(pools.iter().map(|it| it.0)).join(" or ");
+            let names: Vec<&str> = pools.iter().map(|(name, _)| *name).collect();
             let ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges);
-            return Err(Problem::no_address(key, ranges, *family, &self.reserved));
+            return Err(Problem::no_address(names.join(" or "), ranges, *family, &self.reserved));
         }
-        given.iter().for_each(|address| self.take(*address, service, false));
+
+        self.take_all(&given, service, false);
         Ok(given)
     }
 
+    /// The address that a pool could give for each IP family of the Service.
+    fn offer(&mut self, pool: Named<'a>, service: &Service) -> Vec<Option<IpAddr>> {
+        service.families.iter().map(|family| self.find_named(pool, *family, service)).collect()
+    }
+
+    /// Prefers the Service's present address, then one that it can share, then a free one.
     pub(super) fn find_named(
         &mut self,
         (name, pool): Named<'a>,
         family: Family,
         service: &Service,
     ) -> Option<IpAddr> {
-        let shared = self.taken.keys().take_while(|_| service.sharing.is_some());
-        let fits = |it: &IpAddr| {
-            Family::of(*it) == family && self.is_available(it, service) && pool.contains(*it)
+        let fits = |address: &IpAddr| {
+            Family::of(*address) == family
+                && self.is_available(address, service)
+                && pool.contains(*address)
         };
-        service.ingress_ips.iter().chain(shared).copied().find(fits).or_else(|| {
-            let free = self.free_named.entry((name, family)).or_insert_with(|| {
-                let all = pool.ranges.iter().flat_map(move |range| range.addresses(family));
-                (Box::new(all) as Box<dyn Iterator<Item = IpAddr>>).peekable()
-            });
-            while free.next_if(|address| self.taken.contains_key(address)).is_some() {}
-            free.peek().copied()
-        })
+
+        if let Some(present) = service.ingress_ips.iter().copied().find(fits) {
+            return Some(present);
+        }
+        if service.sharing.is_some()
+            && let Some(shared) = self.taken.keys().copied().find(fits)
+        {
+            return Some(shared);
+        }
+
+        let free = self.free_named.entry((name, family)).or_insert_with(|| {
+            let all = pool.ranges.iter().flat_map(move |range| range.addresses(family));
+            let all: Box<dyn Iterator<Item = IpAddr>> = Box::new(all);
+            all.peekable()
+        });
+        first_untaken(free, &self.taken)
     }
 
     /// Whether an address is free, or shared under the Service's key on other ports.

@@ -26,11 +26,9 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) ->
             ..Definitions::default()
         };
     }
-    let config_map = listings.of(Kind::ConfigMap).next();
-    let keys =
-        config_map.and_then(|(_, it)| BTreeMap::<String, String>::deserialize(&it.content).ok());
-    let keys = keys.unwrap_or_default();
-    builder.pools(&mut policy.definitions.pools, &keys);
+
+    let keys = config_map_keys(listings).unwrap_or_default();
+    builder.update_pools(&mut policy.definitions.pools, &keys);
     policy.definitions.remember_former(&last.definitions);
     if listings.is_listed(Kind::ConfigMap) {
         policy.by_namespace = keys.into();
@@ -38,24 +36,33 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) ->
     policy.has_all_pools = builder.problems.is_empty()
         && listings.is_listed(Kind::ConfigMap)
         && listings.of(Kind::AddressPool).next().is_some();
-    builder.announcements(&mut policy.definitions);
-    builder.unreadable_kinds(metallb.is_some());
+
+    builder.update_announcements(&mut policy.definitions);
+    builder.report_unreadable_kinds(metallb.is_some());
     if let Some(namespace) = metallb {
-        builder.missing_pools(&policy, namespace);
+        builder.report_missing_pools(&policy, namespace);
     }
+
     for kind in [Kind::Node, Kind::Namespace, Kind::Service] {
         if listings.is_listed(kind) {
-            let labels = listings.of(kind).map(|(name, it)| (name.to_owned(), it.labels.clone()));
+            let labels =
+                listings.of(kind).map(|(name, object)| (name.to_owned(), object.labels.clone()));
             policy.labels.insert(kind, labels.collect());
         }
     }
+
     let metallb = metallb.map(|_| Components::new(listings, last.metallb.as_ref()));
     Policy { problems: builder.problems, metallb, is_current: true, ..policy }
 }
 
+fn config_map_keys(listings: &Listings) -> Option<BTreeMap<String, String>> {
+    let (_, config_map) = listings.of(Kind::ConfigMap).next()?;
+    BTreeMap::deserialize(&config_map.content).ok()
+}
+
 impl Definitions {
     fn remember_former(&mut self, last: &Self) {
-        let is_gone = |old: &NamedPool| self.pools.values().all(|it| it.ranges != old.ranges);
+        let is_gone = |old: &NamedPool| self.pools.values().all(|pool| pool.ranges != old.ranges);
         let gone = last.pools.iter().filter(|(_, old)| !old.is_metallb && is_gone(old));
         self.former.retain(|(_, old)| is_gone(old));
         self.former.splice(..0, gone.map(|(name, old)| (name.clone(), old.clone())));
@@ -67,7 +74,7 @@ impl Definitions {
         let is_absent = |name: &str| listings.is_absent(kind, name);
         let count = match kind {
             Kind::AddressPool => {
-                self.pools.extract_if(.., |name, it| it.is_metallb && is_absent(name)).count()
+                self.pools.extract_if(.., |name, pool| pool.is_metallb && is_absent(name)).count()
             }
             Kind::L2Advertisement => self.l2.extract_if(.., |name, _| is_absent(name)).count(),
             Kind::BgpAdvertisement => self.bgp.extract_if(.., |name, _| is_absent(name)).count(),
@@ -84,7 +91,11 @@ struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
-    fn pools(&mut self, pools: &mut BTreeMap<String, NamedPool>, keys: &BTreeMap<String, String>) {
+    fn update_pools(
+        &mut self,
+        pools: &mut BTreeMap<String, NamedPool>,
+        keys: &BTreeMap<String, String>,
+    ) {
         let listings = self.listings;
         let texts =
             keys.iter().filter_map(|(key, text)| Some((key.strip_prefix(native::PREFIX)?, text)));
@@ -92,8 +103,9 @@ impl<'a> Builder<'a> {
         if listings.is_listed(Kind::ConfigMap) {
             pools.retain(|name, pool| pool.is_metallb || texts.contains_key(name.as_str()));
         }
+
         let mut changed =
-            self.read(Kind::AddressPool, pools, |spec, it| metallb::pool(spec, &it.labels));
+            self.read(Kind::AddressPool, pools, |spec, object| metallb::pool(spec, &object.labels));
         for (name, text) in texts {
             match native::parse(name, text) {
                 Ok(pool) => changed.push((name, pool)),
@@ -101,33 +113,40 @@ impl<'a> Builder<'a> {
             }
         }
         changed.retain(|(name, pool)| pools.get(*name) != Some(pool));
+
         // A deleted pool gives way to its renamed successor.
         pools.retain(|name, pool| {
             let is_deleted = pool.is_metallb && listings.is_absent(Kind::AddressPool, name);
             pool.auto_assign &= !is_deleted;
             !is_deleted || !changed.iter().any(|(_, new)| new.overlaps(pool))
         });
+
         while let Some((index, error)) = conflict(pools, &changed) {
             let (name, pool) = changed.remove(index);
             let kind = if pool.is_metallb { Kind::AddressPool } else { Kind::ConfigMap };
-            let has_last = pools.get(name).is_some_and(|it| it.is_metallb == pool.is_metallb);
+            let has_last = pools.get(name).is_some_and(|last| last.is_metallb == pool.is_metallb);
             self.refuse(kind, name, &error, has_last);
         }
         update(pools, changed);
     }
 
-    fn announcements(&mut self, Definitions { peers, l2, bgp, .. }: &mut Definitions) {
+    fn update_announcements(&mut self, Definitions { peers, l2, bgp, .. }: &mut Definitions) {
         let listings = self.listings;
-        let aliases = self.read(Kind::Community, &[].into(), |spec, _| metallb::aliases(spec));
-        let aliases = aliases.into_iter().flat_map(|(_, aliases)| aliases).collect();
+
+        let communities =
+            self.read(Kind::Community, &BTreeMap::new(), |spec, _| metallb::aliases(spec));
+        let aliases = communities.into_iter().flat_map(|(_, aliases)| aliases).collect();
         let profiles =
-            self.read(Kind::BfdProfile, &[].into(), |spec, _| metallb::bfd_profile(spec));
+            self.read(Kind::BfdProfile, &BTreeMap::new(), |spec, _| metallb::bfd_profile(spec));
         let profiles = profiles.into_iter().collect();
+
         let valid =
             self.read(Kind::BgpPeer, peers, |spec, _| metallb::peer(spec, listings, &profiles));
         update(peers, valid);
+
         let valid = self.read(Kind::L2Advertisement, l2, |spec, _| metallb::l2(spec, listings));
         update(l2, valid);
+
         let valid = self
             .read(Kind::BgpAdvertisement, bgp, |spec, _| metallb::bgp(spec, listings, &aliases));
         update(bgp, valid);
@@ -145,7 +164,9 @@ impl<'a> Builder<'a> {
             match Spec::read(object, |spec| translate(spec, object)) {
                 Ok((translated, warnings)) => {
                     valid.push((name, translated));
-                    warnings.into_iter().for_each(|text| self.report(kind, name, false, text));
+                    for warning in warnings {
+                        self.report(kind, name, false, warning);
+                    }
                 }
                 Err(error) => self.refuse(kind, name, &error, last.contains_key(name)),
             }
@@ -156,31 +177,34 @@ impl<'a> Builder<'a> {
     fn refuse(&mut self, kind: Kind, name: &str, error: &str, has_last: bool) {
         let effect = if has_last { "its last valid version applies" } else { "it is not used" };
         let text = format!("{error}; correct it, until then {effect}");
-        match self.listings.of(kind).next().filter(|_| kind == Kind::ConfigMap) {
-            Some((object, _)) => self.report(kind, object, true, format!("pool {name}: {text}")),
-            None => self.report(kind, name, true, text),
+
+        if kind == Kind::ConfigMap
+            && let Some((config_map, _)) = self.listings.of(kind).next()
+        {
+            self.report(kind, config_map, true, format!("pool {name}: {text}"));
+        } else {
+            self.report(kind, name, true, text);
         }
     }
 
     fn report(&mut self, kind: Kind, name: &str, is_refused: bool, text: String) {
-        let object = self.listings.of(kind).find(|(it, _)| *it == name);
-        let uid = object.map(|(_, object)| object.uid.clone()).unwrap_or_default();
+        let object = self.listings.get(kind, name);
+        let uid = object.map(|object| object.uid.clone()).unwrap_or_default();
         self.problems.insert(ObjectProblem { kind, name: name.to_owned(), uid, is_refused, text });
     }
 
-    fn unreadable_kinds(&mut self, reads_metallb: bool) {
-        let all = &self.listings.0;
+    /// Reports the kinds that fail in the same way together, under the first of them.
+    fn report_unreadable_kinds(&mut self, reads_metallb: bool) {
+        let Listings(all) = self.listings;
         for (kind, listing) in all {
-            let alike = Vec::from_iter(all.iter().filter(|it| it.1 == listing).map(|it| it.0));
-            if alike.first() != Some(&kind) {
+            let alike = all.iter().filter(|(_, other)| *other == listing);
+            let alike: Vec<Kind> = alike.map(|(kind, _)| *kind).collect();
+            if alike.first() != Some(kind) {
                 continue;
             }
-            let names = alike
-                .iter()
-                .map(|it| it.resource())
-                .map(|it| format!("{}.{}", it.plural, it.group));
-            let names =
-                Vec::from_iter(names.map(|it| it.trim_end_matches('.').to_owned())).join(", ");
+
+            let names: Vec<String> = alike.into_iter().map(resource_name).collect();
+            let names = names.join(", ");
             let text = match listing {
                 Listing::Objects(_) => continue,
                 Listing::NotInstalled => format!(
@@ -197,7 +221,7 @@ impl<'a> Builder<'a> {
         }
     }
 
-    fn missing_pools(&mut self, policy: &Policy, namespace: &str) {
+    fn report_missing_pools(&mut self, policy: &Policy, namespace: &str) {
         let kind = Kind::AddressPool;
         if self.listings.is_listed(kind) && self.listings.of(kind).next().is_none() {
             let is_kept = policy.pools().any(|(_, pool)| pool.is_metallb);
@@ -210,6 +234,7 @@ impl<'a> Builder<'a> {
             let text = format!("namespace {namespace} has no IPAddressPool{rest}");
             self.report(kind, "", false, text);
         }
+
         if let Some((key, _)) = policy.by_namespace.valid().next() {
             let text = format!(
                 "with metallb_enable, no address is allocated from {key}; rename the key to pool-NAME"
@@ -219,6 +244,13 @@ impl<'a> Builder<'a> {
     }
 }
 
+/// The name of a kind as kubectl takes it, such as `bgppeers.metallb.io` or `nodes`.
+fn resource_name(kind: Kind) -> String {
+    let resource = kind.resource();
+    let name = format!("{}.{}", resource.plural, resource.group);
+    name.trim_end_matches('.').to_owned()
+}
+
 fn update<T>(all: &mut BTreeMap<String, T>, valid: Vec<(&str, T)>) {
-    all.extend(valid.into_iter().map(|(name, it)| (name.to_owned(), it)));
+    all.extend(valid.into_iter().map(|(name, value)| (name.to_owned(), value)));
 }

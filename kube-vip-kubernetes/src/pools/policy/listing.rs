@@ -114,6 +114,10 @@ impl Listings {
         self.objects(kind).into_iter().flatten().map(|(name, object)| (name.as_str(), object))
     }
 
+    pub(super) fn get(&self, kind: Kind, name: &str) -> Option<&Object> {
+        self.objects(kind)?.get(name)
+    }
+
     pub(super) fn is_listed(&self, kind: Kind) -> bool {
         self.objects(kind).is_some()
     }
@@ -123,14 +127,19 @@ impl Listings {
         self.objects(kind).is_some_and(|all| !all.contains_key(name))
     }
 
+    /// Returns whether the listing has changed.
     fn replace(&mut self, kind: Kind, new: Listing) -> bool {
-        self.0.insert(kind, new).as_ref() != self.0.get(&kind)
+        let old = self.0.insert(kind, new);
+        old.as_ref() != self.0.get(&kind)
     }
 
+    /// Inserts or removes an object. Returns whether it has changed.
     fn set(&mut self, kind: Kind, name: String, new: Option<Object>) -> bool {
         let Some(Listing::Objects(all)) = self.0.get_mut(&kind) else { return false };
         let is_changed = all.remove(&name) != new;
-        all.extend(new.map(|object| (name, object)));
+        if let Some(object) = new {
+            all.insert(name, object);
+        }
         is_changed
     }
 }
@@ -167,22 +176,33 @@ impl Scope {
     }
 
     async fn watch_until_refused(&self, server: &Access, listings: &watch::Sender<Listings>) {
-        let (scope, kind, mut listed) = (self.clone(), self.kind, BTreeMap::new());
+        let scope = self.clone();
+        let kind = self.kind;
         let config = Config::default().fields(&self.fields);
-        let mut events = pin!(cache::events(server.clone(), move |it| scope.api(it), config));
+        let mut events =
+            pin!(cache::events(server.clone(), move |client| scope.api(client), config));
+
+        let mut listed = BTreeMap::new();
         while let Some(event) = events.next().await {
             match event {
                 Ok(Event::Init) => listed.clear(),
-                Ok(Event::InitApply(it)) => listed.extend(Some(it.key(kind)).zip(it.reduce(kind))),
+                Ok(Event::InitApply(object)) => {
+                    let key = object.key(kind);
+                    if let Some(object) = object.reduce(kind) {
+                        listed.insert(key, object);
+                    }
+                }
                 Ok(Event::InitDone) => {
                     let objects = Listing::Objects(std::mem::take(&mut listed));
                     listings.send_if_modified(|all| all.replace(kind, objects));
                 }
-                Ok(Event::Apply(it)) => {
-                    listings.send_if_modified(|all| all.set(kind, it.key(kind), it.reduce(kind)));
+                Ok(Event::Apply(object)) => {
+                    listings.send_if_modified(|all| {
+                        all.set(kind, object.key(kind), object.reduce(kind))
+                    });
                 }
-                Ok(Event::Delete(it)) => {
-                    listings.send_if_modified(|all| all.set(kind, it.key(kind), None));
+                Ok(Event::Delete(object)) => {
+                    listings.send_if_modified(|all| all.set(kind, object.key(kind), None));
                 }
                 Err(_) if self.refusal(server).await.is_some() => return,
                 Err(_) => {}
@@ -191,8 +211,11 @@ impl Scope {
     }
 
     async fn refusal(&self, server: &Access) -> Option<Listing> {
-        let api = self.api(LazyClient::new(server.clone()).client().await.ok()?);
-        let error = api.list(&ListParams::default().fields(&self.fields).limit(1)).await.err()?;
+        let client = LazyClient::new(server.clone()).client().await.ok()?;
+        let api = self.api(client);
+        let params = ListParams::default().fields(&self.fields).limit(1);
+        let error = api.list(&params).await.err()?;
+
         let kube::Error::Api(status) = &error else { return None };
         match status.code {
             404 => Some(Listing::NotInstalled),
@@ -239,7 +262,8 @@ impl AnyObject {
             }
             Kind::Pod => {
                 let mut conditions = status.conditions.as_array().into_iter().flatten();
-                let ready = conditions.any(|it| it["type"] == "Ready" && it["status"] == "True");
+                let ready = conditions
+                    .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
                 json!({ "node": spec["nodeName"], "ready": ready })
             }
             Kind::AddressPool if spec.is_object() => {
@@ -248,8 +272,12 @@ impl AnyObject {
             }
             _ => spec,
         };
-        let (uid, labels) = (metadata.uid.unwrap_or_default(), metadata.labels.unwrap_or_default());
-        Some(Object { uid, labels, content })
+
+        Some(Object {
+            uid: metadata.uid.unwrap_or_default(),
+            labels: metadata.labels.unwrap_or_default(),
+            content,
+        })
     }
 }
 

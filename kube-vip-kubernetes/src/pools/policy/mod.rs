@@ -88,11 +88,8 @@ impl Policy {
         let object =
             listing::Object { uid: String::new(), labels: Labels::new(), content: data.clone() };
         let listing = listing::Listing::Objects([(String::new(), object)].into());
-        accept::next(
-            &Self::default(),
-            &listing::Listings([(Kind::ConfigMap, listing)].into()),
-            None,
-        )
+        let listings = listing::Listings([(Kind::ConfigMap, listing)].into());
+        accept::next(&Self::default(), &listings, None)
     }
 
     /// The named pools that share an address with any pool of `other`.
@@ -124,8 +121,8 @@ impl Policy {
         &'a self,
         (name, pool): (&'a str, &'a NamedPool),
     ) -> impl Iterator<Item = &'a Advertisement> {
-        let bound = self.definitions.bindings().filter(move |it| it.covers(name, pool));
-        pool.advertisements.iter().chain(bound.map(|it| &it.advertisement))
+        let bound = self.definitions.bindings().filter(move |binding| binding.covers(name, pool));
+        pool.advertisements.iter().chain(bound.map(|binding| &binding.advertisement))
     }
 
     /// The prefix that one of [`Self::advertisements`] announces for an address. As in MetalLB, there is none if it
@@ -137,8 +134,8 @@ impl Policy {
         }
 
         let mut bindings = self.definitions.bgp.values();
-        let binding =
-            bindings.find(|it| std::ptr::eq(&raw const it.advertisement, advertisement))?;
+        let binding = bindings
+            .find(|binding| std::ptr::eq(&raw const binding.advertisement, advertisement))?;
         let prefix = IpNet::new(address, binding.prefix_lengths[family]?).ok()?.trunc();
 
         let (_, pool) = self.pool_of(address)?;
@@ -177,7 +174,7 @@ impl Policy {
 
     /// Whether MetalLB's pools and their CRD were gone before any agent saw them.
     pub fn has_lost_pools(&self) -> bool {
-        self.metallb.as_ref().is_some_and(|it| it.lacks_crds)
+        self.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds)
             && self.pools().all(|(_, pool)| !pool.is_metallb)
     }
 }
@@ -187,21 +184,29 @@ impl Definitions {
         self.l2.values().chain(self.bgp.values())
     }
 
+    fn advertisements(&self) -> impl Iterator<Item = &Advertisement> {
+        let former = self.former.iter().map(|(_, pool)| pool);
+        let inline = self.pools.values().chain(former).flat_map(|pool| &pool.advertisements);
+        inline.chain(self.bindings().map(|binding| &binding.advertisement))
+    }
+
     /// The kinds whose labels these definitions select by.
-    fn selected_kinds(&self) -> impl Iterator<Item = Kind> {
-        let all = || {
-            let former = self.former.iter().map(|(_, pool)| pool);
-            let inline = self.pools.values().chain(former).flat_map(|pool| &pool.advertisements);
-            inline.chain(self.bindings().map(|it| &it.advertisement))
-        };
-        let selects_nodes = all().any(|it| !it.nodes.is_empty() || !it.preferred.is_empty());
-        [
-            (Kind::Node, selects_nodes || !self.peers.is_empty()),
-            (Kind::Service, all().any(|it| !it.services.is_empty())),
-            (Kind::Namespace, self.pools.values().any(|it| !it.namespace_selector.is_empty())),
-        ]
-        .into_iter()
-        .filter_map(|(kind, is_selected)| is_selected.then_some(kind))
+    fn selected_kinds(&self) -> Vec<Kind> {
+        let selects_nodes = self.advertisements().any(|advertisement| {
+            !advertisement.nodes.is_empty() || !advertisement.preferred.is_empty()
+        });
+
+        let mut kinds = Vec::new();
+        if selects_nodes || !self.peers.is_empty() {
+            kinds.push(Kind::Node);
+        }
+        if self.advertisements().any(|advertisement| !advertisement.services.is_empty()) {
+            kinds.push(Kind::Service);
+        }
+        if self.pools.values().any(|pool| !pool.namespace_selector.is_empty()) {
+            kinds.push(Kind::Namespace);
+        }
+        kinds
     }
 }
 

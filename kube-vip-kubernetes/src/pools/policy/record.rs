@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use super::{Definitions, Kind, ObjectProblem, Policy, PolicyWatch, Sources};
+use super::{Definitions, Kind, ObjectProblem, PolicyWatch, Sources};
 use crate::client::{Access, LazyClient};
 use crate::error::{self, LastError};
 use crate::events;
@@ -48,45 +48,77 @@ pub(super) async fn read(server: &Access, name: Option<LeaseName>) -> Definition
 pub(super) fn encode(definitions: &Definitions) -> Option<String> {
     let mut public = definitions.clone();
     public.peers.retain(|_, peer| peer.password.is_empty());
-    serde_json::to_string(&public).ok().filter(|_| public != Definitions::default())
+
+    if public == Definitions::default() {
+        return None;
+    }
+    serde_json::to_string(&public).ok()
 }
 
 /// Runs until it is dropped.
 pub(in crate::pools) async fn publish(server: &Access, node: &str, mut watch: PolicyWatch) {
     let mut store = watch.sources.record.clone().map(|name| Store::new(server.clone(), name));
-    let (mut written, mut last_error) = (None, LastError::default());
+    let mut written = None;
+    let mut last_error = LastError::default();
     let mut reported = BTreeSet::new();
+
     loop {
         sleep(SETTLE_TIME).await;
-        let extract =
-            |it: &Policy| it.is_current.then(|| (encode(&it.definitions), it.problems.clone()));
-        let current = watch.policy.borrow_and_update().as_ref().and_then(extract);
+        let current = match &*watch.policy.borrow_and_update() {
+            Some(policy) if policy.is_current => {
+                Some((encode(&policy.definitions), policy.problems.clone()))
+            }
+            _ => None,
+        };
+
         if let Some((text, problems)) = current {
-            if let Some(store) = store.as_mut().filter(|_| written.as_ref() != Some(&text)) {
-                let update = store.update(|all| {
-                    all.remove(KEY);
-                    all.extend(text.clone().map(|text| (KEY.to_owned(), text)));
+            if let Some(store) = &mut store
+                && written.as_ref() != Some(&text)
+            {
+                let update = store.update(|annotations| {
+                    annotations.remove(KEY);
+                    if let Some(text) = &text {
+                        annotations.insert(KEY.to_owned(), text.clone());
+                    }
                 });
                 let error = update.await.err();
                 written = error.is_none().then_some(text);
-                let failed = |error: &str| {
-                    warn!("{error}; an agent that starts will not know the last valid pools");
-                };
-                last_error.note(error, failed, || ());
+                last_error.note(error, warn_not_recorded, || ());
             }
-            reported.retain(|problem| problems.contains(problem));
-            for problem in problems.into_iter().filter(|problem| !problem.uid.is_empty()) {
-                if !reported.contains(&problem) {
-                    match report(server, node, &watch.sources, &problem).await {
-                        Err(error) if !error::is_forbidden(&error) => {
-                            debug!(%error, "failed to write an event");
-                        }
-                        _ => drop(reported.insert(problem)),
-                    }
-                }
+            report_new(server, node, &watch.sources, problems, &mut reported).await;
+        }
+
+        let _ = timeout(RETRY_INTERVAL, watch.policy.changed()).await;
+    }
+}
+
+fn warn_not_recorded(error: &str) {
+    warn!("{error}; an agent that starts will not know the last valid pools");
+}
+
+/// Writes an event for each problem of an existing object that is not in `reported` yet.
+async fn report_new(
+    server: &Access,
+    node: &str,
+    sources: &Sources,
+    problems: BTreeSet<ObjectProblem>,
+    reported: &mut BTreeSet<ObjectProblem>,
+) {
+    reported.retain(|problem| problems.contains(problem));
+
+    for problem in problems {
+        if problem.uid.is_empty() || reported.contains(&problem) {
+            continue;
+        }
+
+        match report(server, node, sources, &problem).await {
+            Err(error) if !error::is_forbidden(&error) => {
+                debug!(%error, "failed to write an event");
+            }
+            _ => {
+                reported.insert(problem);
             }
         }
-        let _ = timeout(RETRY_INTERVAL, watch.policy.changed()).await;
     }
 }
 
@@ -102,13 +134,16 @@ async fn report(
         kind: Some(kind.name().to_owned()),
         name: Some(name),
         namespace: match kind {
-            Kind::ConfigMap => sources.config_map.as_ref().map(|it| it.namespace.to_string()),
+            Kind::ConfigMap => {
+                sources.config_map.as_ref().map(|config_map| config_map.namespace.to_string())
+            }
             _ => sources.metallb.clone(),
         },
         uid: Some(uid),
         ..ObjectReference::default()
     };
     let reason = if is_refused { "InvalidConfiguration" } else { "FieldNotApplied" };
+
     let client = LazyClient::new(server.clone()).client().await?;
     events::warn_about(client, node, regarding, reason, text).await
 }

@@ -60,8 +60,14 @@ impl PolicyWatch {
         let part = Part::optional(server.saved(), "pool-policy");
         let (needs_nodes, node_demand) = watch::channel(false);
         let watch = Self { policy: part.subscribe(), sources: sources.clone(), needs_nodes };
-        let (listings, started, watches) = Default::default();
-        let task = Task { server, sources, listings, started, watches };
+
+        let task = Task {
+            server,
+            sources,
+            listings: watch::Sender::default(),
+            started: BTreeSet::new(),
+            watches: JoinSet::new(),
+        };
         tokio::spawn(async move {
             tokio::select! {
                 () = part.closed() => {}
@@ -73,12 +79,16 @@ impl PolicyWatch {
 
     /// Adds the Nodes' labels to the policy. The first call waits briefly for them.
     pub async fn include_nodes(&self) {
-        if self.needs_nodes.send_if_modified(|it| !std::mem::replace(it, true)) {
-            let has_nodes =
-                |it: &Option<Policy>| it.iter().any(|it| it.labels.contains_key(&Kind::Node));
-            let _ = timeout(STARTUP_TIMEOUT, self.policy.clone().wait_for(has_nodes)).await;
+        let is_first_call =
+            self.needs_nodes.send_if_modified(|needed| !std::mem::replace(needed, true));
+        if is_first_call {
+            let _ = timeout(STARTUP_TIMEOUT, self.policy.clone().wait_for(has_node_labels)).await;
         }
     }
+}
+
+fn has_node_labels(policy: &Option<Policy>) -> bool {
+    policy.as_ref().is_some_and(|policy| policy.labels.contains_key(&Kind::Node))
 }
 
 struct Task {
@@ -98,41 +108,49 @@ impl Task {
         if self.sources.metallb.is_some() {
             self.watch(Kind::METALLB.into_iter().chain([Kind::Pod]));
         }
+
         let definitions = record::read(&self.server, self.sources.record.clone()).await;
         let recorded = Policy { definitions, ..Policy::default() };
         // Objects that were deleted before the start get no delay.
         let mut deletions_due = Some(Instant::now());
         let mut delay = DELETION_DELAY;
+
         loop {
             let listings = changes.borrow_and_update().clone();
             let mut last = part.get().unwrap_or_else(|| recorded.clone());
             if self.is_complete(&listings) && deletions_due.is_some_and(|at| at <= Instant::now()) {
                 self.apply_deletions(&mut last.definitions, &listings).await;
             }
+
             let policy = accept::next(&last, &listings, self.sources.metallb.as_deref());
             self.watch(policy.definitions.selected_kinds());
-            self.watch(needs_nodes.borrow_and_update().then_some(Kind::Node));
-            let mut peers = listings.of(Kind::BgpPeer);
-            self.watch(
-                peers
-                    .any(|(_, it)| it.content["passwordSecret"]["name"].is_string())
-                    .then_some(Kind::Secret),
-            );
+            if *needs_nodes.borrow_and_update() {
+                self.watch([Kind::Node]);
+            }
+            if refers_to_secrets(&listings) {
+                self.watch([Kind::Secret]);
+            }
+
             let mut wake = None;
             if self.is_complete(&listings) {
                 let now = Instant::now();
-                if policy.metallb.as_ref().is_some_and(|it| it.lacks_crds) {
+                if policy.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds) {
                     delay = RESTORATION_TIME;
                 } else if deletions_due.is_none() && last.has_all_pools {
                     delay = DELETION_DELAY;
                 }
+
                 let due = deletions_due.filter(|at| *at > now).unwrap_or(now + delay);
-                deletions_due =
-                    (!deleted_kinds(&policy.definitions, &listings).is_empty()).then_some(due);
+                let has_deletions = !deleted_kinds(&policy.definitions, &listings).is_empty();
+                deletions_due = has_deletions.then_some(due);
                 wake = deletions_due;
-                policy.problems.difference(&last.problems).for_each(|problem| warn!("{problem}"));
+
+                for problem in policy.problems.difference(&last.problems) {
+                    warn!("{problem}");
+                }
                 part.set(policy);
             }
+
             tokio::select! {
                 _ = changes.changed() => {}
                 Ok(()) = needs_nodes.changed() => {}
@@ -147,12 +165,17 @@ impl Task {
 
     fn watch(&mut self, kinds: impl IntoIterator<Item = Kind>) {
         let Sources { config_map, metallb, .. } = &self.sources;
-        for kind in kinds.into_iter().filter(|kind| self.started.insert(*kind)) {
+        for kind in kinds {
+            if !self.started.insert(kind) {
+                continue;
+            }
+
             let (namespace, fields) = match (kind, config_map) {
                 // RBAC may allow listing only this ConfigMap.
-                (Kind::ConfigMap, Some(it)) => {
-                    (Some(it.namespace.to_string()), format!("metadata.name={}", it.name))
-                }
+                (Kind::ConfigMap, Some(config_map)) => (
+                    Some(config_map.namespace.to_string()),
+                    format!("metadata.name={}", config_map.name),
+                ),
                 (Kind::Secret, _) => (metallb.clone(), "type=kubernetes.io/basic-auth".to_owned()),
                 (Kind::Node | Kind::Namespace | Kind::Service, _) => (None, String::new()),
                 _ => (metallb.clone(), String::new()),
@@ -175,25 +198,40 @@ impl Task {
     }
 }
 
+fn refers_to_secrets(listings: &Listings) -> bool {
+    listings.of(Kind::BgpPeer).any(|(_, peer)| peer.content["passwordSecret"]["name"].is_string())
+}
+
 /// The kinds with objects to forget. There are none while no pool is left, as after an uninstallation.
 fn deleted_kinds(definitions: &Definitions, listings: &Listings) -> Vec<Kind> {
     let is_frozen = listings.of(Kind::AddressPool).next().is_none()
         && definitions.pools.values().any(|pool| pool.is_metallb);
-    let mut rest = definitions.clone();
-    Kind::METALLB
-        .into_iter()
-        .filter(|kind| !is_frozen && rest.forget_deleted(*kind, listings))
-        .collect()
+    if is_frozen {
+        return Vec::new();
+    }
+
+    let mut remaining = definitions.clone();
+    let mut kinds = Vec::new();
+    for kind in Kind::METALLB {
+        if remaining.forget_deleted(kind, listings) {
+            kinds.push(kind);
+        }
+    }
+    kinds
 }
 
 /// Whether a kind's CRD, or MetalLB's namespace, is gone or being deleted.
 async fn is_being_uninstalled(client: Client, kind: Kind, namespace: &str) -> kube::Result<bool> {
     let crds = GroupVersionKind::gvk("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
     let crd = (ApiResource::from_gvk(&crds), format!("{}.metallb.io", kind.resource().plural));
-    for (resource, name) in [crd, (Kind::Namespace.resource(), namespace.to_owned())] {
+    let namespace = (Kind::Namespace.resource(), namespace.to_owned());
+
+    for (resource, name) in [crd, namespace] {
         let named = ListParams::default().fields(&format!("metadata.name={name}"));
         match Api::<AnyObject>::all_with(client.clone(), &resource).list(&named).await {
-            Ok(found) if found.iter().all(|it| it.metadata.deletion_timestamp.is_some()) => {
+            Ok(found)
+                if found.iter().all(|object| object.metadata.deletion_timestamp.is_some()) =>
+            {
                 return Ok(true);
             }
             Err(error) if !crate::error::is_forbidden(&error) => return Err(error),

@@ -26,10 +26,13 @@ pub(in super::super) struct Binding {
 
 impl Binding {
     pub(in super::super) fn covers(&self, name: &str, pool: &NamedPool) -> bool {
+        if !pool.is_metallb {
+            return false;
+        }
+
+        let is_named = self.pools.iter().any(|listed| listed == name);
         let uses_selector = self.pools.is_empty() || !self.pool_selector.is_empty();
-        pool.is_metallb
-            && (self.pools.iter().any(|it| it == name)
-                || uses_selector && self.pool_selector.matches(&pool.labels))
+        is_named || (uses_selector && self.pool_selector.matches(&pool.labels))
     }
 
     fn new(spec: &mut Spec, method: Method, listings: &Listings) -> Result<Self, String> {
@@ -55,7 +58,8 @@ fn references(
 ) -> Result<Vec<String>, String> {
     let names: Vec<String> = spec.take(field)?;
     for name in names.iter().filter(|name| listings.is_absent(kind, name)) {
-        let (kind, name) = (kind.name(), quote(name));
+        let kind = kind.name();
+        let name = quote(name);
         spec.warnings
             .push(format!("{field}: there is no {kind} {name}; create it, or correct the name"));
     }
@@ -72,6 +76,7 @@ pub(in super::super) fn l2(spec: &mut Spec, listings: &Listings) -> Result<Bindi
     let mut binding = Binding::new(spec, Method::Arp, listings)?;
     let advertisement = &mut binding.advertisement;
     advertisement.interfaces = spec.take("interfaces")?;
+
     for Preferred { weight, preference } in spec.take::<Vec<_>>("preferredNodeSelectors")? {
         let preference = Selector::from_api("preferredNodeSelectors", vec![preference])?;
         advertisement.preferred.push((weight.into(), preference.and(&advertisement.nodes)));
@@ -88,11 +93,13 @@ pub(in super::super) fn bgp(
     let mut binding = Binding::new(spec, Method::Bgp, listings)?;
     let advertisement = &mut binding.advertisement;
     advertisement.routers = references(spec, "peers", Kind::BgpPeer, listings)?;
-    advertisement.local_pref = Some(spec.take("localPref")?).filter(|it| *it > 0);
+    advertisement.local_pref = spec.take_nonzero("localPref")?;
+
     let words = spec.take::<Vec<String>>("communities")?.into_iter();
     let words = Vec::from_iter(words.map(|word| aliases.get(&word).cloned().unwrap_or(word)));
     advertisement.communities =
         words.try_into().map_err(|error| format!("{error}, or a name from a Community object"))?;
+
     let lengths = [("aggregationLength", 32), ("aggregationLengthV6", 128)];
     for (family, (field, full)) in lengths.into_iter().enumerate() {
         let length = spec.take::<Option<u8>>(field)?.unwrap_or(full);
@@ -114,6 +121,10 @@ pub(in super::super) fn aliases(spec: &mut Spec) -> Result<Vec<(String, String)>
         value: String,
     }
 
-    let check = |Alias { name, value }| value.parse::<Community>().map(|_| (name, value));
-    spec.take::<Vec<Alias>>("communities")?.into_iter().map(check).collect()
+    let mut aliases = Vec::new();
+    for Alias { name, value } in spec.take::<Vec<Alias>>("communities")? {
+        value.parse::<Community>()?;
+        aliases.push((name, value));
+    }
+    Ok(aliases)
 }

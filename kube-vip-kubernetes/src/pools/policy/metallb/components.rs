@@ -28,14 +28,13 @@ impl Components {
             let assumed = Self { has_ready_speaker: true, has_controller: true, ..Self::default() };
             return Self { lacks_crds, ..last.cloned().unwrap_or(assumed) };
         }
-        let pods = |name| listings.of(Kind::Pod).map(|it| it.1).filter(move |it| is(it, name));
-        let is_ready = |pod: &Object| pod.content["ready"] == true;
+
+        let speakers = || pods(listings, "speaker");
+        let speaker_nodes = speakers().filter_map(|pod| pod.content["node"].as_str());
         Self {
-            speakers: pods("speaker")
-                .filter_map(|it| Some(it.content["node"].as_str()?.into()))
-                .collect(),
-            has_ready_speaker: pods("speaker").any(is_ready),
-            has_controller: pods("controller").any(is_ready),
+            speakers: speaker_nodes.map(str::to_owned).collect(),
+            has_ready_speaker: speakers().any(is_ready),
+            has_controller: pods(listings, "controller").any(is_ready),
             lacks_crds,
         }
     }
@@ -53,17 +52,30 @@ impl Components {
     /// Whether a node must leave its BGP sessions to MetalLB. While speakers start, the last of several nodes keeps
     /// its own, so that the routers always have a path.
     pub fn holds_sessions_of(&self, node: &str) -> bool {
-        let is_last = self.speakers.len() > 1 && self.speakers.last().is_some_and(|it| it == node);
-        self.holds_routes() || self.speakers.contains(node) && !is_last
+        let is_last =
+            self.speakers.len() > 1 && self.speakers.last().is_some_and(|last| last == node);
+        self.holds_routes() || (self.speakers.contains(node) && !is_last)
     }
 }
 
+fn pods<'a>(listings: &'a Listings, component: &'a str) -> impl Iterator<Item = &'a Object> {
+    listings.of(Kind::Pod).map(|(_, pod)| pod).filter(move |pod| is_component(pod, component))
+}
+
+fn is_ready(pod: &Object) -> bool {
+    pod.content["ready"] == true
+}
+
 /// MetalLB's manifests use the short labels, and its chart the recommended ones.
-fn is(pod: &Object, component: &str) -> bool {
-    let has = |keys: [&str; 2], text| {
-        keys.iter().any(|key| pod.labels.get(*key).is_some_and(|value| value.contains(text)))
-    };
+fn is_component(pod: &Object, component: &str) -> bool {
+    if !has_label(pod, ["component", "app.kubernetes.io/component"], component) {
+        return false;
+    }
     // Other products in the namespace may have a controller too.
-    has(["component", "app.kubernetes.io/component"], component)
-        && (component == "speaker" || has(["app", "app.kubernetes.io/name"], "metallb"))
+    component == "speaker" || has_label(pod, ["app", "app.kubernetes.io/name"], "metallb")
+}
+
+/// Whether the value of either label contains `text`.
+fn has_label(pod: &Object, keys: [&str; 2], text: &str) -> bool {
+    keys.iter().any(|key| pod.labels.get(*key).is_some_and(|value| value.contains(text)))
 }

@@ -34,6 +34,7 @@ impl Spec {
         let fields = object.content.as_object().cloned().unwrap_or_default();
         let mut spec = Self { fields, warnings: Vec::new() };
         let result = translate(&mut spec)?;
+
         let unset = [json!(null), json!(false), json!(""), json!([]), json!({})];
         match spec.fields.iter().find(|(_, value)| !unset.contains(value)) {
             Some((field, _)) => Err(format!("the field {} is not supported", quote(field))),
@@ -48,6 +49,12 @@ impl Spec {
         }
     }
 
+    /// Takes a number, for which zero means unset.
+    fn take_nonzero(&mut self, field: &str) -> Result<Option<u32>, String> {
+        let number = self.take(field)?;
+        Ok((number > 0).then_some(number))
+    }
+
     fn selector(&mut self, field: &str) -> Result<Selector, String> {
         Selector::from_api(field, self.take(field)?)
     }
@@ -55,8 +62,10 @@ impl Spec {
     /// Warns if a field is set. `effect` says what happens instead.
     fn unsupported(&mut self, field: &str, effect: &str) -> bool {
         let value = self.fields.remove(field);
-        let is_set = value.is_some_and(|it| !it.is_null() && it != false && it != "");
-        self.warnings.extend(is_set.then(|| format!("{field} is not supported, so {effect}")));
+        let is_set = value.is_some_and(|value| !value.is_null() && value != false && value != "");
+        if is_set {
+            self.warnings.push(format!("{field} is not supported, so {effect}"));
+        }
         is_set
     }
 }
@@ -78,19 +87,24 @@ pub(super) fn pool(
     if ranges.is_empty() {
         return Err("addresses is empty".into());
     }
+
     let avoids_ends: bool = spec.take("avoidBuggyIPs")?;
-    ranges.iter_mut().for_each(|range| range.include_ends(!avoids_ends));
+    for range in &mut ranges {
+        range.include_ends(!avoids_ends);
+    }
+
     let allocation: ServiceAllocation = spec.take("serviceAllocation")?;
     let node_ports = match spec.take::<Option<Value>>(NODE_PORTS)? {
         Some(value) => native::ports(&value).map_err(|error| format!("{NODE_PORTS}: {error}"))?,
         None => BTreeSet::new(),
     };
+
     Ok(NamedPool {
         node_ports,
         is_metallb: true,
         ranges,
         auto_assign: spec.take::<Option<bool>>("autoAssign")?.unwrap_or(true),
-        priority: Some(allocation.priority).filter(|it| *it > 0),
+        priority: (allocation.priority > 0).then_some(allocation.priority),
         services: Selector::from_api("serviceSelectors", allocation.service_selectors)?,
         namespaces: allocation.namespaces,
         namespace_selector: Selector::from_api(

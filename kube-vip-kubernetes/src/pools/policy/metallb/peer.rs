@@ -60,54 +60,74 @@ pub(in super::super) fn peer(
 ) -> Result<BgpPeer, String> {
     let (local_as, remote_as) = as_numbers(spec)?;
     let (hold_seconds, keepalive_seconds) = timers(spec)?;
-    let profile = |name: String| {
-        let timers = profiles.get(name.as_str()).copied();
-        timers.ok_or_else(|| format!("bfdProfile: there is no valid BFDProfile {}", quote(&name)))
-    };
+
     let multihop = spec.take("ebgpMultiHop")?;
     if multihop {
         let effect = "only the hold timer watches this multihop session; lower holdTime, and remove the field";
         spec.unsupported("bfdProfile", effect);
     }
+
     if listings.of(Kind::L2Advertisement).next().is_some() {
         // A router would keep the route of an address that has moved to another node.
         let effect =
             "a restarting agent withdraws its routes; remove the field, or all L2Advertisements";
         spec.unsupported("enableGracefulRestart", effect);
     }
+
     spec.unsupported("connectTime", "connections are retried after 0.25 to 10 s; remove the field");
     // MetalLB ignores it too.
     spec.take::<bool>("disableMP")?;
+
     let peer = BgpPeer {
         local_as,
         remote_as,
         address: spec.take("peerAddress")?,
         interface: spec.take("interface")?,
-        port: Some(spec.take("peerPort")?).filter(|it| *it > 0).unwrap_or(kube_vip_bgp::PORT),
+        port: port(spec)?,
         source_address: spec.take("sourceAddress")?,
         router_id: spec.take("routerID")?,
         hold_seconds,
         keepalive_seconds,
         nodes: spec.selector("nodeSelectors")?,
         password: password(spec, listings)?,
-        bfd: spec.take::<Option<_>>("bfdProfile")?.map(profile).transpose()?,
+        bfd: bfd_timers(spec, profiles)?,
         multihop,
         graceful_restart: spec.take("enableGracefulRestart")?,
         dual_stack: spec.take("dualStackAddressFamily")?,
         is_disabled: spec
             .unsupported("vrf", "no node connects to this peer; peer in the default VRF"),
     };
+
     if peer.address.is_some() != peer.interface.is_empty() {
         return Err("exactly one of peerAddress and interface must be set".into());
     }
     Ok(peer)
 }
 
+fn port(spec: &mut Spec) -> Result<u16, String> {
+    let port = spec.take("peerPort")?;
+    Ok(if port == 0 { kube_vip_bgp::PORT } else { port })
+}
+
+fn bfd_timers(
+    spec: &mut Spec,
+    profiles: &BTreeMap<&str, BfdTimers>,
+) -> Result<Option<BfdTimers>, String> {
+    let Some(name) = spec.take::<Option<String>>("bfdProfile")? else { return Ok(None) };
+    match profiles.get(name.as_str()) {
+        Some(timers) => Ok(Some(*timers)),
+        None => Err(format!("bfdProfile: there is no valid BFDProfile {}", quote(&name))),
+    }
+}
+
 fn as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
-    let [own, local, remote] = ["myASN", "localASN", "peerASN"]
-        .map(|field| spec.take(field).map(|it: u32| Some(it).filter(|it| *it > 0)));
-    let local = local?.or(own?).ok_or("myASN is missing")?;
-    match (remote?, spec.take::<String>("dynamicASN")?.as_str()) {
+    let local = spec.take_nonzero("localASN")?;
+    let own = spec.take_nonzero("myASN")?;
+    let local = local.or(own).ok_or("myASN is missing")?;
+
+    let remote = spec.take_nonzero("peerASN")?;
+    let dynamic: String = spec.take("dynamicASN")?;
+    match (remote, dynamic.as_str()) {
         (remote @ Some(_), "") | (remote @ None, "external") => Ok((local, remote)),
         (None, "internal") => Ok((local, Some(local))),
         _ => Err("exactly one of peerASN and dynamicASN (internal or external) must be set".into()),
@@ -115,17 +135,11 @@ fn as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
 }
 
 fn timers(spec: &mut Spec) -> Result<(u16, u16), String> {
-    let [hold, keepalive] = ["holdTime", "keepaliveTime"].map(|field| {
-        let seconds = |it: kube::core::Duration| {
-            let seconds = u16::try_from(std::time::Duration::from(it).as_secs()).ok();
-            seconds
-                .filter(|_| !it.is_negative())
-                .ok_or(format!("{field} must be from 0 to 65535 s"))
-        };
-        spec.take::<Option<_>>(field)?.map_or(Ok(0), seconds)
-    });
+    let hold = seconds(spec, "holdTime")?;
+    let keepalive = seconds(spec, "keepaliveTime")?;
+
     // Before 0.14, MetalLB stored an unset timer as zero.
-    match (hold?, keepalive?) {
+    match (hold, keepalive) {
         (0, 0) => Ok((DEFAULT_HOLD_SECONDS, 0)),
         (0, keepalive) => Ok((keepalive.saturating_mul(3), keepalive)),
         (hold, keepalive) if hold >= keepalive.max(3) => Ok((hold, keepalive)),
@@ -135,30 +149,42 @@ fn timers(spec: &mut Spec) -> Result<(u16, u16), String> {
     }
 }
 
+/// Takes a duration. It is zero if unset.
+fn seconds(spec: &mut Spec, field: &str) -> Result<u16, String> {
+    let Some(duration) = spec.take::<Option<kube::core::Duration>>(field)? else { return Ok(0) };
+    match u16::try_from(std::time::Duration::from(duration).as_secs()) {
+        Ok(seconds) if !duration.is_negative() => Ok(seconds),
+        _ => Err(format!("{field} must be from 0 to 65535 s")),
+    }
+}
+
 fn password(spec: &mut Spec, listings: &Listings) -> Result<Vec<u8>, String> {
     let inline: String = spec.take("password")?;
-    let secret = spec.take::<SecretReference>("passwordSecret")?.name.filter(|it| !it.is_empty());
+    let secret =
+        spec.take::<SecretReference>("passwordSecret")?.name.filter(|name| !name.is_empty());
     let password = match secret {
         None => inline.into_bytes(),
         Some(_) if !inline.is_empty() => {
             return Err("both password and passwordSecret are set".into());
         }
-        Some(name) => {
-            let secret = listings.of(Kind::Secret).find(|(it, _)| *it == name);
-            let value =
-                secret.and_then(|(_, it)| ByteString::deserialize(&it.content["password"]).ok());
-            value.map(|it| it.0).ok_or_else(|| {
-                format!(
-                    "passwordSecret: found no basic-auth Secret {} with the key password",
-                    quote(&name)
-                )
-            })?
-        }
+        Some(name) => secret_password(listings, &name).ok_or_else(|| {
+            format!(
+                "passwordSecret: found no basic-auth Secret {} with the key password",
+                quote(&name)
+            )
+        })?,
     };
+
     if password.len() > MAX_PASSWORD_BYTES {
         return Err(format!("the password is longer than {MAX_PASSWORD_BYTES} bytes"));
     }
     Ok(password)
+}
+
+fn secret_password(listings: &Listings, name: &str) -> Option<Vec<u8>> {
+    let secret = listings.get(Kind::Secret, name)?;
+    let ByteString(password) = ByteString::deserialize(&secret.content["password"]).ok()?;
+    Some(password)
 }
 
 pub(in super::super) fn bfd_profile(spec: &mut Spec) -> Result<BfdTimers, String> {
@@ -167,13 +193,20 @@ pub(in super::super) fn bfd_profile(spec: &mut Spec) -> Result<BfdTimers, String
     // These apply only to echo mode and to multihop sessions, which have their own warnings.
     spec.take::<u32>("echoInterval")?;
     spec.take::<u32>("minimumTtl")?;
-    let [receive, transmit] = ["receiveInterval", "transmitInterval"].map(|field| {
-        let interval = spec.take::<Option<u32>>(field)?.unwrap_or(300);
-        let is_valid = (10..=60_000).contains(&interval);
-        is_valid.then_some(interval).ok_or(format!("{field} must be from 10 to 60000 ms"))
-    });
-    match spec.take::<Option<u8>>("detectMultiplier")?.unwrap_or(3) {
-        multiplier @ 2.. => Ok((receive?, transmit?, multiplier)),
-        _ => Err("detectMultiplier must be from 2 to 255".into()),
+
+    let receive = bfd_interval(spec, "receiveInterval");
+    let transmit = bfd_interval(spec, "transmitInterval");
+    let multiplier = spec.take::<Option<u8>>("detectMultiplier")?.unwrap_or(3);
+    if multiplier < 2 {
+        return Err("detectMultiplier must be from 2 to 255".into());
     }
+    Ok((receive?, transmit?, multiplier))
+}
+
+fn bfd_interval(spec: &mut Spec, field: &str) -> Result<u32, String> {
+    let interval = spec.take::<Option<u32>>(field)?.unwrap_or(300);
+    if !(10..=60_000).contains(&interval) {
+        return Err(format!("{field} must be from 10 to 60000 ms"));
+    }
+    Ok(interval)
 }
