@@ -54,9 +54,11 @@ pub(crate) mod backends {
     use super::{Arc, Backend, Deserialize as _, Deserializer, Serializer, Symbol};
 
     pub(crate) fn serialize<S: Serializer>(all: &[Backend], out: S) -> Result<S::Ok, S::Error> {
-        let row = |it: &Backend| (it.address, it.port, it.weight, it.node.map(Symbol::as_str));
         // Older agents would take unready endpoints for terminating ones, and send them connections.
-        out.collect_seq(all.iter().filter(|backend| !backend.is_unready()).map(row))
+        let serving = all.iter().filter(|backend| !backend.is_unready());
+        out.collect_seq(serving.map(|backend| {
+            (backend.address, backend.port, backend.weight, backend.node.map(Symbol::as_str))
+        }))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(

@@ -108,8 +108,9 @@ impl SavedState {
         if shared.is_restore_attempted.swap(true, Ordering::Relaxed) {
             return false;
         }
+
         let is_restored = shared.restore(shared.required()).await;
-        if let Some(age) = shared.freshness.saved_age().filter(|_| is_restored) {
+        if is_restored && let Some(age) = shared.freshness.saved_age() {
             warn!(
                 "no lists from the API server; continuing from the cluster state saved {}s ago",
                 age.as_secs()
@@ -131,6 +132,7 @@ impl SavedState {
         if !self.is_in_use() {
             return watch;
         }
+
         let (sender, receiver) = watch::channel(None);
         let state = self.clone();
         tokio::spawn(async move {
@@ -179,23 +181,34 @@ impl Shared {
     /// Fills all of `parts` that are empty, or none.
     async fn restore(self: &Arc<Self>, mut parts: Vec<Arc<dyn AnyPart>>) -> bool {
         parts.retain(|part| part.is_empty());
+
         let shared = Arc::clone(self);
-        let restore = move || -> Result<(), String> {
-            let (mut decoded, mut newest) = (Vec::new(), Duration::MAX);
-            for part in &parts {
-                let name = &part.spec().name;
-                let (content, age) = shared.storage.read(name)?;
-                // The decoder's own message could quote a Secret.
-                let invalid = |_| format!("part {name} has invalid content");
-                decoded.push(part.decode(&content).map_err(invalid)?);
-                // Only changes are saved, so the newest part tells when the state was last known to be current.
-                newest = newest.min(age);
-            }
-            decoded.into_iter().for_each(|publish| publish(&shared.freshness, newest));
-            Ok(())
-        };
-        let result = spawn_blocking(restore).await.unwrap_or_else(|error| Err(error.to_string()));
-        result.inspect_err(|error| warn!("ignoring the saved cluster state: {error}")).is_ok()
+        let result = spawn_blocking(move || shared.restore_blocking(&parts)).await;
+        let result = result.unwrap_or_else(|error| Err(error.to_string()));
+        if let Err(error) = &result {
+            warn!("ignoring the saved cluster state: {error}");
+        }
+        result.is_ok()
+    }
+
+    fn restore_blocking(&self, parts: &[Arc<dyn AnyPart>]) -> Result<(), String> {
+        let mut decoded = Vec::new();
+        let mut newest = Duration::MAX;
+        for part in parts {
+            let name = &part.spec().name;
+            let (content, age) = self.storage.read(name)?;
+            // The decoder's own message could quote a Secret.
+            let publish =
+                part.decode(&content).map_err(|_| format!("part {name} has invalid content"))?;
+            decoded.push(publish);
+            // Only changes are saved, so the newest part tells when the state was last known to be current.
+            newest = newest.min(age);
+        }
+
+        for publish in decoded {
+            publish(&self.freshness, newest);
+        }
+        Ok(())
     }
 }
 

@@ -80,14 +80,17 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
     }
 
     fn decode(&self, content: &[u8]) -> serde_json::Result<Publish<'_>> {
-        let saved = (!content.is_empty()).then(|| (self.format.read)(content)).transpose()?;
+        let saved = if content.is_empty() { None } else { Some((self.format.read)(content)?) };
+
         Ok(Box::new(move |freshness, age| {
             self.value.send_if_modified(|value| {
                 // A list may have arrived meanwhile.
                 if value.is_some() || saved.is_none() {
                     return false;
                 }
-                *lock(&self.restored) = self.spec.resource.map(|it| freshness.track_saved(it, age));
+
+                *lock(&self.restored) =
+                    self.spec.resource.map(|resource| freshness.track_saved(resource, age));
                 *value = saved;
                 true
             });
@@ -98,6 +101,7 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
         if !self.is_dirty.swap(false, Ordering::SeqCst) {
             return Ok(());
         }
+
         // Encoding under the channel's lock would stall the watch. Clones of large caches share their objects.
         let value = self.value.borrow().clone();
         let content = |out: &mut dyn Write| -> io::Result<()> {
@@ -106,6 +110,7 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
             (self.format.write)(value, &mut out)?;
             out.flush()
         };
+
         storage.write(&self.spec.name, &content).inspect_err(|_| self.mark_dirty())
     }
 }
@@ -140,6 +145,7 @@ impl SavedState {
         value: &watch::Sender<Option<T>>,
     ) -> Registration {
         let Some(shared) = &self.0 else { return Registration::default() };
+
         let part: Arc<dyn AnyPart> = Arc::new(Entry {
             spec,
             format,
@@ -147,6 +153,7 @@ impl SavedState {
             is_dirty: AtomicBool::new(false),
             restored: Mutex::default(),
         });
+
         lock(&shared.parts).insert(part.spec().name.clone(), Arc::clone(&part));
         if !part.spec().is_required {
             tokio::spawn(restore_optional(Arc::clone(shared), Arc::clone(&part)));

@@ -26,25 +26,27 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let mut is_failing = false;
     let mut has_answer = false;
     let mut paid_at = Instant::now();
+
     loop {
         if !has_answer && shared.requests.has_succeeded() {
             has_answer = true;
-            // Record which parts this agent runs without, as when RBAC forbids their lists.
-            shared.required().iter().filter(|it| it.is_empty()).for_each(|it| it.mark_dirty());
+            mark_empty_parts_dirty(&shared);
         }
-        let (started, state) = (Instant::now(), Arc::clone(&shared));
-        let write = move || {
-            let is_closed = lock(&state.is_closed);
-            (!*is_closed).then(|| save(&state))
+
+        let started = Instant::now();
+        let state = Arc::clone(&shared);
+        let Ok(Some(result)) = spawn_blocking(move || save_unless_closed(&state)).await else {
+            return;
         };
-        let Ok(Some(result)) = spawn_blocking(write).await else { return };
         let pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
+
         match &result {
             Err(error) if !is_failing => log(error),
             Ok(()) if is_failing => info!("resumed saving the cluster state"),
             _ => {}
         }
         is_failing = result.is_err();
+
         if is_failing {
             sleep(pause.max(RETRY_INTERVAL)).await;
         } else {
@@ -56,6 +58,23 @@ pub(super) async fn run(shared: Arc<Shared>) {
             sleep(BATCH_DELAY).await;
         }
     }
+}
+
+/// Records which parts this agent runs without, as when RBAC forbids their lists.
+fn mark_empty_parts_dirty(shared: &Shared) {
+    for part in shared.required() {
+        if part.is_empty() {
+            part.mark_dirty();
+        }
+    }
+}
+
+fn save_unless_closed(shared: &Shared) -> Option<Result<(), String>> {
+    let is_closed = lock(&shared.is_closed);
+    if *is_closed {
+        return None;
+    }
+    Some(save(shared))
 }
 
 /// Waits for a write in progress, and prevents further ones.

@@ -12,8 +12,11 @@ const PATH: &str = "/api/v1/namespaces/default/services/kubernetes";
 /// The cluster IP and port of the Service `default/kubernetes`. `None` if the API server is unreachable; `Some(None)`
 /// if the Service is missing or forbidden.
 pub async fn api_cluster_ip(server: &Access) -> Option<Option<SocketAddr>> {
-    let client = server.client(server.look().await.ok()?).ok()?;
-    match client.request::<Value>(Request::get(PATH).body(Vec::new()).ok()?).await {
+    let config = server.look().await.ok()?;
+    let client = server.client(config).ok()?;
+    let request = Request::get(PATH).body(Vec::new()).ok()?;
+
+    match client.request::<Value>(request).await {
         Ok(service) => Some(address(&service["spec"])),
         Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => Some(None),
         Err(_) => None,

@@ -46,7 +46,7 @@ pub enum Omission {
 impl Slice {
     pub(super) fn read(object: &EndpointSlice) -> Self {
         let name = object.name_any().into();
-        match serving(object) {
+        match ports_and_backends(object) {
             Ok((ports, backends)) => Self { name, ports, backends, lacks: None },
             Err(why) => Self { name, lacks: Some(Omission::Sense(why.into())), ..Self::default() },
         }
@@ -84,7 +84,7 @@ impl Slice {
     }
 
     fn find(&self, port: &Port) -> Option<&Port> {
-        let place = self.ports.binary_search_by(|it| key(it).cmp(&key(port))).ok()?;
+        let place = self.ports.binary_search_by(|known| key(known).cmp(&key(port))).ok()?;
         self.ports.get(place)
     }
 
@@ -94,7 +94,7 @@ impl Slice {
         if self.is_unready() {
             return Some(Arc::default());
         }
-        if self.backends.first().is_none_or(|it| it.port == port) {
+        if self.backends.first().is_none_or(|backend| backend.port == port) {
             return Some(Arc::clone(&self.backends));
         }
         Some(with_port(port, &self.backends))
@@ -113,10 +113,11 @@ impl Slice {
     /// Drops the ports that are not in `asked`. Returns true if none was dropped.
     pub(super) fn retain_ports(&mut self, asked: &[Port]) -> bool {
         let asked: HashSet<_> = asked.iter().map(key).collect();
-        if self.ports.iter().all(|it| asked.contains(&key(it))) {
+        if self.ports.iter().all(|port| asked.contains(&key(port))) {
             return true;
         }
-        self.ports.retain(|it| asked.contains(&key(it)));
+
+        self.ports.retain(|port| asked.contains(&key(port)));
         self.ports.shrink_to_fit();
         self.backends = match self.ports.first() {
             Some(_) if self.is_unready() => Arc::clone(&self.backends),
@@ -134,30 +135,35 @@ fn key(port: &Port) -> (&str, &'static str) {
 }
 
 fn with_port(port: u16, backends: &[Backend]) -> Arc<[Backend]> {
-    backends.iter().map(|it| Backend { port, ..*it }).collect()
+    backends.iter().map(|backend| Backend { port, ..*backend }).collect()
 }
 
 /// Parses the slice's ports and backends.
-fn serving(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String> {
-    // A port without a number means "all ports", which matches no Service port.
-    let ports = object.ports.iter().flatten().filter(|it| it.port.is_some());
-    let port = |it: &objects::Port| {
-        read_port(it).ok_or_else(|| format!("invalid port {}", it.port.unwrap_or(0)))
-    };
-    let mut ports = ports.map(port).collect::<Result<Vec<Port>, String>>()?;
+fn ports_and_backends(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String> {
+    let mut ports = Vec::new();
+    for port in object.ports.iter().flatten() {
+        // A port without a number means "all ports", which matches no Service port.
+        let Some(number) = port.port else { continue };
+        ports.push(read_port(port).ok_or_else(|| format!("invalid port {number}"))?);
+    }
     ports.sort_unstable_by(|one, other| key(one).cmp(&key(other)));
-    let first = ports.first().map_or(0, |port| port.port);
+
+    let first_port = ports.first().map_or(0, |port| port.port);
     let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
-    let endpoints = object.endpoints.iter().flatten();
-    let endpoints = endpoints.filter_map(|it| endpoint(it, first, namespace).transpose());
-    let mut endpoints = endpoints.collect::<Result<Vec<Backend>, String>>()?;
-    if !endpoints.iter().all(Backend::is_unready) {
-        endpoints.retain(|endpoint| !endpoint.is_unready());
+    let mut backends = Vec::new();
+    for entry in object.endpoints.iter().flatten() {
+        if let Some(backend) = endpoint(entry, first_port, namespace)? {
+            backends.push(backend);
+        }
+    }
+
+    if !backends.iter().all(Backend::is_unready) {
+        backends.retain(|backend| !backend.is_unready());
     }
     // For a duplicate address, prefer the ready entry.
-    endpoints.sort_by_key(|it| (it.address, Reverse(it.weight)));
-    endpoints.dedup_by_key(|it| it.address);
-    Ok((collect_exact(ports.into_iter()), endpoints.into()))
+    backends.sort_by_key(|backend| (backend.address, Reverse(backend.weight)));
+    backends.dedup_by_key(|backend| backend.address);
+    Ok((collect_exact(ports.into_iter()), backends.into()))
 }
 
 /// Converts an endpoint; one that is terminating but still serving gets weight 0. Only the first address is used
@@ -169,9 +175,11 @@ fn endpoint(
 ) -> Result<Option<Backend>, String> {
     let Some(text) = object.addresses.first() else { return Ok(None) };
     let address: IpAddr = text.parse().map_err(|_| format!("invalid IP address {text:?}"))?;
+
     let EndpointConditions { ready, serving, terminating } = object.conditions;
     let ready = ready.unwrap_or(true);
     let drains = !ready && serving.unwrap_or(ready) && terminating.unwrap_or(false);
+
     // Over the interning quota, an unknown Node name is treated as no Node.
     let node = object.node_name.as_deref().and_then(|name| Symbol::heard(name, namespace));
     // Unwrap IPv4-mapped IPv6 addresses.

@@ -33,8 +33,9 @@ impl Cluster {
         match from_slice(object).map(|Kind { kind }| kind).as_deref() {
             Ok("Node") => set::<Node, _>(&mut self.nodes, read(object)),
             Ok("Service") => {
-                let service =
-                    read(object).filter(|it| Service::read(it).is_none_or(|it| is_valid(&it)));
+                let service = read(object).filter(|object| {
+                    Service::read(object).is_none_or(|service| is_valid(&service))
+                });
                 set::<Arc<Service>, _>(&mut self.services, service)
             }
             Ok("EndpointSlice") => {
@@ -54,8 +55,8 @@ impl Cluster {
 
 /// Mirrors API validation: a Service needs at least one port, and no duplicates.
 fn is_valid(service: &Service) -> bool {
-    let names: BTreeSet<_> = service.ports.iter().map(|it| &it.name).collect();
-    let ports: BTreeSet<_> = service.ports.iter().map(|it| (it.protocol, it.port)).collect();
+    let names: BTreeSet<_> = service.ports.iter().map(|port| &port.name).collect();
+    let ports: BTreeSet<_> = service.ports.iter().map(|port| (port.protocol, port.port)).collect();
     let count = service.ports.len();
     count > 0 && names.len() == count && ports.len() == count
 }
@@ -66,15 +67,18 @@ fn read<O: kube::Resource + DeserializeOwned>(object: &[u8]) -> Option<O> {
     if !object.annotations().keys().all(|key| key.bytes().all(|byte| byte.is_ascii_graphic())) {
         return None;
     }
-    let is_known = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_name = |name: &str| {
-        let mut parts = name.split(['-', '.']);
-        name.len() < 64 && parts.all(|part| !part.is_empty() && part.chars().all(is_known))
-    };
-    let has_names = is_name(&object.name_any()) && object.namespace().is_none_or(|it| is_name(&it));
+
+    let has_names = is_valid_name(&object.name_any())
+        && object.namespace().is_none_or(|namespace| is_valid_name(&namespace));
     has_names.then_some(object)
 }
 
-fn set<K: Cached, S: Cache<K>>(shelf: &mut S, object: Option<K::Object>) -> bool {
-    object.is_some_and(|object| shelf.set(K::name(&object), K::read(&object)))
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let mut parts = name.split(['-', '.']);
+    name.len() < 64 && parts.all(|part| !part.is_empty() && part.chars().all(is_allowed))
+}
+
+fn set<K: Cached, S: Cache<K>>(cache: &mut S, object: Option<K::Object>) -> bool {
+    object.is_some_and(|object| cache.set(K::name(&object), K::read(&object)))
 }

@@ -64,11 +64,12 @@ pub fn node_addresses(server: Access, selector: &str) -> Watch<BTreeMap<String, 
 /// The Pod could not be read.
 pub async fn placement(server: Access, pod: &Name) -> Result<Placement, String> {
     let get = async {
-        api::<objects::Pod>(Some(&pod.namespace))(LazyClient::new(server).client().await?)
-            .get(&pod.name)
-            .await
+        let client = LazyClient::new(server).client().await?;
+        let pods: Api<objects::Pod> = Api::namespaced(client, &pod.namespace);
+        pods.get(&pod.name).await
     };
     let spec = get.await.map_err(|error| error::of_request(&error))?.spec;
+
     let terms: Vec<String> =
         spec.node_selector.iter().map(|(key, value)| format!("{key}={value}")).collect();
     Ok(Placement { node: spec.node_name.ok_or("it has no nodeName")?, selector: terms.join(",") })
@@ -107,14 +108,9 @@ impl Cached for Subsets {
     }
 
     fn read(object: &Self::Object) -> Option<Self> {
-        let endpoint = |it: &objects::EndpointAddress| objects::Endpoint {
-            addresses: vec![it.ip.clone()],
-            node_name: it.node_name.clone(),
-            ..objects::Endpoint::default()
-        };
         let slices = object.subsets.iter().enumerate().map(|(index, subset)| {
             let mut slice = objects::EndpointSlice {
-                endpoints: Some(subset.addresses.iter().map(endpoint).collect()),
+                endpoints: Some(subset.addresses.iter().map(ready_endpoint).collect()),
                 ports: Some(subset.ports.clone()),
                 ..objects::EndpointSlice::default()
             };
@@ -123,6 +119,14 @@ impl Cached for Subsets {
             Slice::read(&slice)
         });
         Some(Self(collect_exact(slices)))
+    }
+}
+
+fn ready_endpoint(address: &objects::EndpointAddress) -> objects::Endpoint {
+    objects::Endpoint {
+        addresses: vec![address.ip.clone()],
+        node_name: address.node_name.clone(),
+        ..objects::Endpoint::default()
     }
 }
 
@@ -135,14 +139,13 @@ impl Cached for NodeAddress {
     }
 
     fn read(object: &Self::Object) -> Option<Self> {
-        let first = |kind| {
-            object
-                .status
-                .addresses
-                .iter()
-                .filter(|it| it.kind == kind)
-                .find_map(|it| it.address.parse().ok())
-        };
-        first("ExternalIP").or_else(|| first("InternalIP")).map(Self)
+        let address =
+            first_address(object, "ExternalIP").or_else(|| first_address(object, "InternalIP"));
+        address.map(Self)
     }
+}
+
+fn first_address(node: &objects::Node, kind: &str) -> Option<IpAddr> {
+    let mut entries = node.status.addresses.iter().filter(|entry| entry.kind == kind);
+    entries.find_map(|entry| entry.address.parse().ok())
 }

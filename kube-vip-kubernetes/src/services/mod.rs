@@ -63,9 +63,14 @@ pub fn follow_with(
     let spec = Spec::required("services").of("services");
     let (reflector, receiver) =
         cache::Reflector::saved("Services", &server, spec, format::SERVICES);
+
     let events = cache::events(server, api(namespace), Config::default());
     let events = events.map_ok(move |event: Event<objects::Service>| {
-        event.modify(|service| drop(service.spec.load_balancer_ip.take_if(|_| !reads_spec)))
+        event.modify(|service| {
+            if !reads_spec {
+                service.spec.load_balancer_ip = None;
+            }
+        })
     });
     cache::reflect::<Arc<Service>, _>(reflector, events);
     receiver

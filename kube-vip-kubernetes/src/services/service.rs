@@ -26,16 +26,19 @@ const MAX_UNKNOWN: usize = 4;
 fn read_ingress(entry: &LoadBalancerIngress) -> Option<Ingress> {
     let place = entry.ip.as_ref().or(entry.hostname.as_ref())?;
     // Normalize IPv6 addresses, so that they compare as strings.
-    let place = place.parse::<IpAddr>().map_or_else(|_| place.clone(), |ip| ip.to_string());
-    let place = place.into();
+    let place = match place.parse::<IpAddr>() {
+        Ok(address) => address.to_string(),
+        Err(_) => place.clone(),
+    };
+
     let ports = entry.ports.iter().filter_map(read_port);
-    let ports = ports.map(|it| IngressPort { port: it.port, protocol: it.protocol });
-    Some(Ingress { place, ports: collect_exact(ports) })
+    let ports = ports.map(|port| IngressPort { port: port.port, protocol: port.protocol });
+    Some(Ingress { place: place.into(), ports: collect_exact(ports) })
 }
 
 /// `None` if the port number is missing or out of range. The protocol defaults to TCP.
 pub(super) fn read_port(port: &objects::Port) -> Option<Port> {
-    let number = u16::try_from(port.port?).ok().filter(|it| *it > 0)?;
+    let number = u16::try_from(port.port?).ok().filter(|number| *number > 0)?;
     // The API server does not validate the protocol in a status, so intern it as untrusted.
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     Some(Port {
@@ -58,32 +61,36 @@ impl Cached for Service {
         if spec.kind != "LoadBalancer" {
             return None;
         }
-        let annotations = || {
-            let all = object.annotations().iter();
-            all.filter_map(|(key, text)| Some((key.strip_prefix(PREFIX)?, &**text)))
-        };
+
         let is_known = |name: &str| Annotations::NAMES.contains(&name) || WRITTEN.contains(&name);
-        let unknown = annotations().map(|(name, _)| name).filter(|name| !is_known(name));
-        let has_family = |name| spec.ip_families.iter().any(|it| it == name);
+        let unknown = annotations(object).map(|(name, _)| name).filter(|name| !is_known(name));
+        let has_family = |name| spec.ip_families.iter().any(|family| family == name);
         let policy = spec.external_traffic_policy.as_deref();
         let manager = status_manager(object).map(|name| (Annotations::STATUS_MANAGER, name));
         let feature = proxy_feature(object).map(|key| (Annotations::PROXY_FEATURE, key));
+
         Some(Self {
             selector: spec.selector.clone().into_iter().collect(),
             uid: object.uid().unwrap_or_default().into(),
             created: object.metadata.creation_timestamp.clone(),
-            annotations: annotations().chain(manager).chain(feature).collect(),
+            annotations: annotations(object).chain(manager).chain(feature).collect(),
             unknown: unknown.take(MAX_UNKNOWN).map(Into::into).collect(),
             class: spec.load_balancer_class.clone(),
             address: spec.load_balancer_ip.clone().filter(|text| !text.is_empty()),
             ingress: collect_exact(status.load_balancer.ingress.iter().filter_map(read_ingress)),
-            policy: policy.and_then(|it| Symbol::heard(it, "")).unwrap_or_default(),
+            policy: policy.and_then(|policy| Symbol::heard(policy, "")).unwrap_or_default(),
             client_affinity: client_affinity(spec),
             source_ranges: spec.load_balancer_source_ranges.clone(),
             ports: collect_exact(spec.ports.iter().filter_map(read_port)),
             families: Families { ipv4: has_family("IPv4"), ipv6: has_family("IPv6") },
         })
     }
+}
+
+/// The names, without [`PREFIX`], and the values of kube-vip's annotations.
+fn annotations(object: &Object) -> impl Iterator<Item = (&str, &str)> {
+    let all = object.annotations().iter();
+    all.filter_map(|(key, text)| Some((key.strip_prefix(PREFIX)?, text.as_str())))
 }
 
 /// The first annotation by which Cilium changes which clients or backends a Service has.
@@ -123,10 +130,13 @@ fn status_manager(object: &Object) -> Option<&str> {
 /// The session affinity timeout, with the API server's default of three hours.
 fn client_affinity(spec: &objects::ServiceSpec) -> Option<Duration> {
     const DEFAULT_SECONDS: u64 = 10800;
+
+    if spec.session_affinity.as_deref() != Some("ClientIP") {
+        return None;
+    }
     let seconds = spec.session_affinity_config.client_ip.timeout_seconds;
     let seconds = seconds.and_then(|seconds| seconds.try_into().ok()).unwrap_or(DEFAULT_SECONDS);
-    let stays = spec.session_affinity.as_deref() == Some("ClientIP");
-    stays.then(|| Duration::from_secs(seconds))
+    Some(Duration::from_secs(seconds))
 }
 
 #[cfg(test)]

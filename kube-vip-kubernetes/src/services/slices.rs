@@ -58,9 +58,10 @@ impl Cached for Labelled {
     fn read(object: &EndpointSlice) -> Option<Self> {
         let name = service(object)?.into();
         // FQDN slices contain no IP addresses.
-        let is_selected = object.address_type.as_deref() != Some("FQDN");
-        let service = object.service.clone();
-        is_selected.then(|| Self { name, service, slice: Slice::read(object) })
+        if object.address_type.as_deref() == Some("FQDN") {
+            return None;
+        }
+        Some(Self { name, service: object.service.clone(), slice: Slice::read(object) })
     }
 }
 
@@ -100,14 +101,15 @@ impl Slices {
     pub fn add(&mut self, service: Name, slice: Slice) {
         let amount = self.amounts.entry(Arc::clone(&service.namespace)).or_default();
         *amount += slice.size();
+
         let slices = self.all.entry(service.clone()).or_default();
-        match slices.iter_mut().find(|it| it.name == slice.name) {
+        match slices.iter_mut().find(|known| known.name == slice.name) {
             Some(known) => {
                 *amount -= known.size();
                 *known = Arc::new(slice);
             }
             None => {
-                if !possible_service_names(&slice.name).any(|it| *it == *service.name) {
+                if !possible_service_names(&slice.name).any(|name| *name == *service.name) {
                     let name = Name { name: (*slice.name).into(), ..service.clone() };
                     self.misnamed.insert(name, service.clone());
                 }
@@ -116,29 +118,46 @@ impl Slices {
                 slices.push(Arc::new(slice));
             }
         }
+
         self.record_change(service);
     }
 
     /// Removes a slice by name, and returns whether it existed.
     pub fn remove(&mut self, namespace: &str, name: &str) -> bool {
-        let is_it = |slice: &Arc<Slice>| *slice.name == *name;
-        let near = |name: &str| Name { namespace: namespace.into(), name: name.into() };
-        let misnamed = self.misnamed.remove(&near(name));
-        let found = misnamed.into_iter().chain(possible_service_names(name).map(near)).find_map(
-            |service| {
-                let slices = self.all.get_mut(&service)?;
-                let slice = slices.remove(slices.iter().position(is_it)?);
-                let is_last = slices.is_empty();
-                Some((service, slice, is_last))
-            },
-        );
-        let Some((service, slice, is_last)) = found else { return false };
-        self.release_quota(namespace, &slice);
-        if is_last {
+        let slice_name = Name { namespace: namespace.into(), name: name.into() };
+        if let Some(service) = self.misnamed.remove(&slice_name)
+            && self.remove_from(service, name)
+        {
+            return true;
+        }
+
+        for service in possible_service_names(name) {
+            let service = Name { namespace: namespace.into(), name: service.into() };
+            if self.remove_from(service, name) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Removes a slice of this Service, and returns whether it existed.
+    fn remove_from(&mut self, service: Name, name: &str) -> bool {
+        let Some(slices) = self.all.get_mut(&service) else { return false };
+        let Some(index) = slices.iter().position(|slice| *slice.name == *name) else {
+            return false;
+        };
+
+        let slice = slices.remove(index);
+        if slices.is_empty() {
             self.all.remove(&service);
         }
+        self.release_quota(&service.namespace, &slice);
         self.record_change(service);
         true
+    }
+
+    fn amount(&self, namespace: &str) -> usize {
+        self.amounts.get(namespace).copied().unwrap_or_default()
     }
 
     fn release_quota(&mut self, namespace: &str, slice: &Slice) {
@@ -159,18 +178,24 @@ impl Slices {
     }
 
     /// Trims a slice to its Service's ports, and applies the cache limits.
-    fn trim(&self, service: &Name, asks: Option<&Service>, mut slice: Slice) -> Slice {
-        let Some(asks) = asks else { return slice.placeholder(Omission::Unasked(None)) };
-        if slice.lacks.is_none() && !slice.retain_ports(&asks.ports) {
-            slice.lacks = Some(Omission::Unasked(Some(digest(&asks.ports))));
+    fn trim(&self, name: &Name, service: Option<&Service>, mut slice: Slice) -> Slice {
+        let Some(service) = service else { return slice.placeholder(Omission::Unasked(None)) };
+        if slice.lacks.is_none() && !slice.retain_ports(&service.ports) {
+            slice.lacks = Some(Omission::Unasked(Some(digest(&service.ports))));
         }
-        let (before, others): (Vec<_>, Vec<_>) =
-            self.of(service).iter().partition(|it| it.name == slice.name);
-        let others = others.iter().filter(|it| it.lacks != Some(Omission::Room)).count();
-        let amount = self.amounts.get(&service.namespace).copied().unwrap_or_default()
-            - before.iter().map(|it| it.size()).sum::<usize>();
+
+        let mut amount = self.amount(&name.namespace);
+        let mut other_slices = 0;
+        for known in self.of(name) {
+            if known.name == slice.name {
+                amount -= known.size();
+            } else if known.lacks != Some(Omission::Room) {
+                other_slices += 1;
+            }
+        }
+
         let fits =
-            amount + slice.size() <= MAX_NAMESPACE_ENTRIES && others < MAX_SLICES_PER_SERVICE;
+            amount + slice.size() <= MAX_NAMESPACE_ENTRIES && other_slices < MAX_SLICES_PER_SERVICE;
         if fits { slice } else { slice.placeholder(Omission::Room) }
     }
 
@@ -188,29 +213,41 @@ impl Slices {
         services: &Services,
         retry: bool,
     ) -> Vec<Name> {
-        let (mut lacking, mut unasked) = (Vec::new(), Vec::new());
-        for (name, slices) in names.iter().map(|name| (name, self.of(name))) {
-            let Some(service) = services.get(name) else {
-                unasked.extend(slices.iter().any(|it| it.size() > 0).then(|| name.clone()));
-                continue;
-            };
-            let amount = || self.amounts.get(&name.namespace).copied().unwrap_or_default();
-            let lacks = |slice: &Arc<Slice>| match &slice.lacks {
-                Some(Omission::Unasked(then)) => *then != Some(digest(&service.ports)),
-                Some(Omission::Room) => retry && amount() < MAX_NAMESPACE_ENTRIES / 2,
-                Some(Omission::Sense(_)) | None => false,
-            };
-            lacking.extend(slices.iter().any(lacks).then(|| name.clone()));
-        }
-        for name in unasked {
-            let Some(mut slices) = self.all.remove(&name) else { continue };
-            for slice in &mut slices {
-                self.release_quota(&name.namespace, slice);
-                *slice = Arc::new(slice.placeholder(Omission::Unasked(None)));
+        let mut incomplete = Vec::new();
+        let mut unused = Vec::new();
+        for name in names {
+            if let Some(service) = services.get(name) {
+                if self.needs_relist(name, service, retry) {
+                    incomplete.push(name.clone());
+                }
+            } else if self.of(name).iter().any(|slice| slice.size() > 0) {
+                unused.push(name.clone());
             }
-            self.all.insert(name, slices);
         }
-        lacking
+
+        for name in unused {
+            self.replace_with_placeholders(name);
+        }
+        incomplete
+    }
+
+    fn needs_relist(&self, name: &Name, service: &Service, retry: bool) -> bool {
+        self.of(name).iter().any(|slice| match &slice.lacks {
+            Some(Omission::Unasked(ports)) => *ports != Some(digest(&service.ports)),
+            Some(Omission::Room) => {
+                retry && self.amount(&name.namespace) < MAX_NAMESPACE_ENTRIES / 2
+            }
+            Some(Omission::Sense(_)) | None => false,
+        })
+    }
+
+    fn replace_with_placeholders(&mut self, service: Name) {
+        let Some(mut slices) = self.all.remove(&service) else { return };
+        for slice in &mut slices {
+            self.release_quota(&service.namespace, slice);
+            *slice = Arc::new(slice.placeholder(Omission::Unasked(None)));
+        }
+        self.all.insert(service, slices);
     }
 }
 
@@ -230,19 +267,22 @@ fn digest(ports: &[Port]) -> u64 {
 impl Cache<Labelled> for Slices {
     fn add(&mut self, Name { namespace, .. }: Name, cached: Labelled) {
         let service = Name { namespace, name: cached.name };
-        let part = self.trim(&service, cached.service.as_deref(), cached.slice);
-        self.add(service, part);
+        let slice = self.trim(&service, cached.service.as_deref(), cached.slice);
+        self.add(service, slice);
     }
 
     fn set(&mut self, Name { namespace, name }: Name, cached: Option<Labelled>) -> bool {
         let Some(cached) = cached else { return self.remove(&namespace, &name) };
         let service = Name { namespace, name: cached.name };
         let slice = self.trim(&service, cached.service.as_deref(), cached.slice);
-        match self.of(&service).iter().find(|it| it.name == slice.name) {
+
+        match self.of(&service).iter().find(|known| known.name == slice.name) {
             Some(known) if **known == slice => return false,
             Some(_) => {}
             // The slice may have moved from another Service.
-            None => drop(self.remove(&service.namespace, &name)),
+            None => {
+                self.remove(&service.namespace, &name);
+            }
         }
         self.add(service, slice);
         true

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
-use super::{Ingress, IngressPort, Name, Service, Services, Wanted};
+use super::{Ingress, Name, Service, Services, Wanted};
 use crate::CowMap;
 use crate::client::{Access, LazyClient};
 use crate::error::{self, LastErrors};
@@ -65,15 +65,14 @@ impl<W: Wanted> Statuses<W> {
     ) -> Self {
         let (wanted, updates) = watch::channel(CowMap::default());
         let conflicts = ConflictReporter::start(server.clone(), node, "its status");
-        let server = LazyClient::new(server);
-        let (tried, limiter) = (BTreeMap::new(), RateLimiter::new(RATE));
+
         let writer = Writer {
-            server,
+            server: LazyClient::new(server),
             services,
             is_record,
             compared: Compared::default(),
-            tried,
-            limiter,
+            tried: BTreeMap::new(),
+            limiter: RateLimiter::new(RATE),
             conflicts,
             errors: LastErrors::new(),
         };
@@ -124,16 +123,21 @@ impl<W> Default for Compared<W> {
 impl<W: Wanted> Compared<W> {
     /// Compares what has changed on either side.
     fn update(&mut self, wanted: &CowMap<Name, W>, services: Services, is_record: bool) {
-        let changed = self.wanted.changes(wanted).map(|it| it.key);
-        for name in changed.chain(self.services.changes(&services).map(|it| it.key)) {
-            match wanted.get(name).zip(services.get(name)) {
-                Some((wanted, service)) if !is_up_to_date(service, wanted, is_record) => {
-                    self.wrong.insert(name.clone())
-                }
-                _ => self.wrong.remove(name),
-            };
+        let changed_wanted = self.wanted.changes(wanted).map(|change| change.key);
+        let changed_services = self.services.changes(&services).map(|change| change.key);
+        for name in changed_wanted.chain(changed_services) {
+            if let Some(wanted) = wanted.get(name)
+                && let Some(service) = services.get(name)
+                && !is_up_to_date(service, wanted, is_record)
+            {
+                self.wrong.insert(name.clone());
+            } else {
+                self.wrong.remove(name);
+            }
         }
-        (self.wanted, self.services) = (wanted.clone(), services);
+
+        self.wanted = wanted.clone();
+        self.services = services;
     }
 }
 
@@ -143,6 +147,7 @@ impl<W: Wanted> Writer<W> {
         loop {
             let (due, later, contested) = self.due(&updates.borrow_and_update());
             self.report(contested).await;
+
             if due.len() <= MAX_CONCURRENT_WRITES {
                 many_since = None;
             } else {
@@ -154,8 +159,9 @@ impl<W: Wanted> Writer<W> {
                     continue;
                 }
             }
-            for some in due.chunks(MAX_CONCURRENT_WRITES) {
-                self.write(some).await;
+
+            for batch in due.chunks(MAX_CONCURRENT_WRITES) {
+                self.write(batch).await;
                 if updates.has_changed().unwrap_or(true) {
                     // Ownership may have moved to another host.
                     break;
@@ -165,17 +171,24 @@ impl<W: Wanted> Writer<W> {
                 // Close the HTTP/1 connections opened for the concurrent writes.
                 self.server.renew();
             }
-            let now = Instant::now();
-            let tried = self.tried.iter();
-            let again =
-                tried.map(|(name, (_, at))| self.limiter.next(name, now).max(*at + RETRY_INTERVAL));
-            let again = again.chain(later).min();
+
+            let again = self.next_retry().into_iter().chain(later).min();
             tokio::select! {
                 changed = updates.changed() => if changed.is_err() { return },
                 Ok(()) = self.services.changed() => {}
                 () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => {}
             }
         }
+    }
+
+    /// When the first of the attempted writes may be repeated.
+    fn next_retry(&self) -> Option<Instant> {
+        let now = Instant::now();
+        let retries = self
+            .tried
+            .iter()
+            .map(|(name, (_, at))| self.limiter.next(name, now).max(*at + RETRY_INTERVAL));
+        retries.min()
     }
 
     /// Returns the writes that are due, the time of the next rate-limited one, and the rate-limited Services.
@@ -186,15 +199,19 @@ impl<W: Wanted> Writer<W> {
         self.tried
             .retain(|name, (tried, _)| wanted.get(name) == Some(tried) && wrong.contains(name));
         self.errors.retain(|name| wrong.contains(name));
-        let (mut due, mut later, now) = (Vec::new(), None, Instant::now());
+
+        let now = Instant::now();
+        let mut due = Vec::new();
+        let mut later: Option<Instant> = None;
         let mut contested = Contested::new();
         for wanted in wrong.iter().filter_map(|name| wanted.get(name)) {
             let name = wanted.name();
             let next = self.limiter.next(name, now);
             if next > now {
-                later = later.into_iter().chain([next]).min();
-                let service = services.get(name);
-                contested.extend(service.map(|it| (name.clone(), Arc::clone(&it.uid))));
+                later = Some(later.map_or(next, |earliest| earliest.min(next)));
+                if let Some(service) = services.get(name) {
+                    contested.insert(name.clone(), Arc::clone(&service.uid));
+                }
             } else if self.tried.get(name).is_none_or(|(_, at)| at.elapsed() >= RETRY_INTERVAL) {
                 due.push(wanted.clone());
             }
@@ -215,11 +232,15 @@ impl<W: Wanted> Writer<W> {
     async fn write(&mut self, due: &[W]) {
         // Record the attempt first, so that a failure to create the client is retried too.
         let now = Instant::now();
-        self.tried.extend(due.iter().map(|it| (it.name().clone(), (it.clone(), now))));
+        for wanted in due {
+            self.tried.insert(wanted.name().clone(), (wanted.clone(), now));
+        }
+
         let client = match self.server.client().await {
             Ok(client) => client,
             Err(error) => return self.log(due[0].name(), Err(error)),
         };
+
         let writes = due.iter().map(|wanted| write_with_retries(&client, wanted, self.is_record));
         for (wanted, result) in due.iter().zip(join_all(writes).await) {
             let result = match result {
@@ -227,9 +248,10 @@ impl<W: Wanted> Writer<W> {
                 Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
                 result => result,
             };
-            match &result {
-                Ok(()) => drop(self.limiter.take(wanted.name(), now)),
-                Err(_) => self.server.renew(),
+            if result.is_ok() {
+                self.limiter.take(wanted.name(), now);
+            } else {
+                self.server.renew();
             }
             self.log(wanted.name(), result);
         }
@@ -248,23 +270,30 @@ impl<W: Wanted> Writer<W> {
 
 /// Whether the Service has the desired status and annotations.
 fn is_up_to_date(service: &Service, wanted: &impl Wanted, is_record: bool) -> bool {
-    annotations(wanted).all(|(name, value)| service.annotations.get(name) == value.as_deref())
-        && (is_record && !service.has_own_addresses() || service.ingress == wanted.ingress())
+    let has_annotations =
+        annotations(wanted).all(|(name, value)| service.annotations.get(name) == value.as_deref());
+    let is_allocators_status = is_record && !service.has_own_addresses();
+    has_annotations && (is_allocators_status || service.ingress == wanted.ingress())
 }
 
 fn annotations(wanted: &impl Wanted) -> impl Iterator<Item = (&'static str, Option<String>)> {
-    wanted.annotations().into_iter().chain(wanted.host().map(|host| (HOST, Some(host.to_string()))))
+    let host = wanted.host().map(|host| (HOST, Some(host.to_string())));
+    wanted.annotations().into_iter().chain(host)
 }
 
 /// Returns whether an annotation has changed.
 fn annotate(object: &mut FullService, wanted: &impl Wanted) -> bool {
     let all = object.metadata.annotations.get_or_insert_default();
-    annotations(wanted).fold(false, |is_changed, (name, value)| {
+
+    let mut is_changed = false;
+    for (name, value) in annotations(wanted) {
         let key = format!("kube-vip.io/{name}");
-        let old = all.remove(&key);
-        all.extend(value.clone().map(|value| (key, value)));
-        is_changed || old != value
-    })
+        is_changed |= all.remove(&key) != value;
+        if let Some(value) = value {
+            all.insert(key, value);
+        }
+    }
+    is_changed
 }
 
 /// Repeats a write that met another edit at once, because kube-proxy refuses clients until the status has the address.
@@ -297,11 +326,15 @@ async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::R
     annotate(&mut object, wanted);
     let own = object.annotations().get("kube-vip.io/loadbalancerIPs");
     if !is_record || own.is_some_and(|text| !text.trim().is_empty()) {
-        let ingress: Vec<Value> =
-            wanted.ingress().iter().map(|it| entry(it, wanted.is_proxied(it))).collect();
+        let ingress: Vec<Value> = wanted
+            .ingress()
+            .iter()
+            .map(|ingress| entry(ingress, wanted.is_proxied(ingress)))
+            .collect();
         let status = object.data.entry("status").or_insert_with(|| json!({}));
         status["loadBalancer"] = json!({ "ingress": ingress });
     }
+
     // A status update also writes annotations (k8s.io/kubernetes, pkg/registry/core/service/strategy.go,
     // `serviceStatusStrategy`). Fall back to a regular update if the server ignores them.
     let mut object = api.replace_status(&name.name, &PostParams::default(), &object).await?;
@@ -312,9 +345,11 @@ async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::R
 }
 
 fn entry(ingress: &Ingress, is_proxied: bool) -> Value {
-    let port = |it: &IngressPort| json!({ "port": it.port, "protocol": &*it.protocol });
-    let ports: Vec<Value> = ingress.ports.iter().map(port).collect();
+    let ports =
+        ingress.ports.iter().map(|port| json!({ "port": port.port, "protocol": &*port.protocol }));
+    let ports: Vec<Value> = ports.collect();
     let kind = if ingress.address().is_some() { "ip" } else { "hostname" };
+
     let mut entry = json!({ kind: ingress.place, "ports": ports });
     if is_proxied {
         entry["ipMode"] = "Proxy".into();

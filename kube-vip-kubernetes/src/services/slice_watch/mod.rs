@@ -6,6 +6,7 @@
 mod core_endpoints;
 mod source;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
@@ -72,59 +73,97 @@ async fn run(
         Arc::clone(&watched).watch(client)
     });
 
-    let (mut events, mut server) = (pin!(events), LazyClient::new(server));
-    let (mut due, mut limiter) = (BTreeMap::new(), RateLimiter::new(RATE));
-    let (mut room, mut rested) = (interval(CAPACITY_RETRY_INTERVAL), Instant::now());
-    let mut compared = None;
+    let mut events = pin!(events);
+    let mut server = LazyClient::new(server);
+    let mut relists = Relists::new();
+    let mut capacity_retry = interval(CAPACITY_RETRY_INTERVAL);
+    let mut paused_until = Instant::now();
+
     loop {
-        let rests = !reflector.is_listing();
-        let compares = rests && Instant::now() >= rested;
-        let next: Option<Instant> = due.values().min().copied().filter(|_| rests);
+        let is_listed = !reflector.is_listing();
+        let may_compare = is_listed && Instant::now() >= paused_until;
+        let next_relist = relists.due.values().min().copied();
+
         let retry = tokio::select! {
             () = reflector.known.closed() => return,
-            event = events.next() => match event {
-                Some(event) => {
-                    reflector.handle::<Labelled>(event.map(|it| with_service(it, &services)));
-                    continue;
-                }
-                None => return,
-            },
-            () = sleep_until(rested), if rests && !compares => continue,
-            changed = services.changed(), if compares => match changed {
+            event = events.next() => {
+                let Some(event) = event else { return };
+                reflector.handle::<Labelled>(event.map(|event| with_service(event, &services)));
+                continue;
+            }
+            () = sleep_until(paused_until), if is_listed && !may_compare => continue,
+            changed = services.changed(), if may_compare => match changed {
                 Ok(()) => false,
                 Err(_) => return,
             },
-            _ = room.tick(), if rests => true,
-            () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {
-                for slice in list(&source, &mut server, &mut due).await {
+            _ = capacity_retry.tick(), if is_listed => true,
+            () = sleep_until(next_relist.unwrap_or_else(Instant::now)),
+                if is_listed && next_relist.is_some() =>
+            {
+                for slice in list(&source, &mut server, &mut relists.due).await {
                     reflector.handle::<Labelled>(Ok(with_service(Event::Apply(slice), &services)));
                 }
                 continue;
             }
         };
-        let (started, mut lacking) = (Instant::now(), Vec::new());
-        {
-            // Lock order: Services before slices.
-            let services = services.borrow_and_update();
-            reflector.known.send_if_modified(|known| {
-                if let (Some(known), Some(services)) = (known, &*services) {
-                    let changed = compared.take().filter(|_| !retry);
-                    lacking = match changed.and_then(|it| changed_since(&it, services, known)) {
-                        Some(names) => known.services_to_relist_among(&names, services, false),
-                        None => known.services_to_relist(services, retry),
-                    };
-                    compared = Some((services.clone(), known.changes()));
-                }
-                false
-            });
-        }
+
+        let started = Instant::now();
+        let incomplete = relists.compare(&mut services, &reflector, retry);
         let now = Instant::now();
-        rested = now + (now - started) * PAUSE_FACTOR;
-        let new = lacking.into_iter().filter(|name| !due.contains_key(name)).collect::<Vec<_>>();
-        due.extend(new.into_iter().map(|name| {
-            let at = limiter.take(&name, now);
-            (name, at)
-        }));
+        paused_until = now + (now - started) * PAUSE_FACTOR;
+        relists.schedule(incomplete, now);
+    }
+}
+
+/// Decides which Services' slices are listed again, and when.
+struct Relists {
+    due: BTreeMap<Name, Instant>,
+    limiter: RateLimiter<Name>,
+    /// The Services and the slices' change counter at the last comparison.
+    compared: Option<(Services, u64)>,
+}
+
+impl Relists {
+    fn new() -> Self {
+        Self { due: BTreeMap::new(), limiter: RateLimiter::new(RATE), compared: None }
+    }
+
+    /// Frees unused slices, and returns the Services whose slices are incomplete. `retry` includes slices that
+    /// exceeded a cache limit.
+    fn compare(
+        &mut self,
+        services: &mut watch::Receiver<Option<Services>>,
+        reflector: &Reflector<Slices>,
+        retry: bool,
+    ) -> Vec<Name> {
+        let mut incomplete = Vec::new();
+
+        // Lock order: Services before slices.
+        let services = services.borrow_and_update();
+        reflector.known.send_if_modified(|slices| {
+            let (Some(slices), Some(services)) = (slices, &*services) else { return false };
+
+            let changed = match self.compared.take() {
+                Some(compared) if !retry => changed_since(&compared, services, slices),
+                _ => None,
+            };
+            incomplete = match changed {
+                Some(names) => slices.services_to_relist_among(&names, services, false),
+                None => slices.services_to_relist(services, retry),
+            };
+            self.compared = Some((services.clone(), slices.changes()));
+            false
+        });
+        incomplete
+    }
+
+    fn schedule(&mut self, services: Vec<Name>, now: Instant) {
+        for name in services {
+            if let Entry::Vacant(entry) = self.due.entry(name) {
+                let at = self.limiter.take(entry.key(), now);
+                entry.insert(at);
+            }
+        }
     }
 }
 
@@ -134,8 +173,10 @@ fn changed_since(
     services: &Services,
     slices: &Slices,
 ) -> Option<Vec<Name>> {
-    let changed = before.changes(services).map(|it| it.key).chain(slices.changed_since(*changes)?);
-    Some(changed.collect::<BTreeSet<_>>().into_iter().cloned().collect())
+    let changed_services = before.changes(services).map(|change| change.key);
+    let changed: BTreeSet<&Name> =
+        changed_services.chain(slices.changed_since(*changes)?).collect();
+    Some(changed.into_iter().cloned().collect())
 }
 
 /// Attaches the slice's Service to a watch event.
@@ -161,18 +202,25 @@ async fn list(
     let now = Instant::now();
     let names = due.iter().filter(|(_, at)| **at <= now).map(|(name, _)| name.clone());
     let names: Vec<Name> = names.take(MAX_CONCURRENT_REQUESTS).collect();
-    let found = match server.client().await {
+
+    let results = match server.client().await {
         Ok(client) => join_all(names.iter().map(|name| source.list(client.clone(), name))).await,
         Err(error) => vec![Err(error)],
     };
-    for found in &found {
-        if let Err(error) = found {
-            debug!(error = %error::of_request(error), "failed to list EndpointSlices");
-            server.renew();
-            due.extend(names.iter().map(|name| (name.clone(), now + RETRY_INTERVAL)));
-            return Vec::new();
+
+    let mut slices = Vec::new();
+    for result in results {
+        match result {
+            Ok(listed) => slices.extend(listed),
+            Err(error) => {
+                debug!(error = %error::of_request(&error), "failed to list EndpointSlices");
+                server.renew();
+                due.extend(names.iter().map(|name| (name.clone(), now + RETRY_INTERVAL)));
+                return Vec::new();
+            }
         }
     }
+
     due.retain(|name, _| !names.contains(name));
-    found.into_iter().flatten().flatten().collect()
+    slices
 }
