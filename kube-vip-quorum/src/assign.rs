@@ -5,6 +5,7 @@
 //! their share. Reserve hosts come last. Losing a host therefore moves only that host's VIPs, and spreads them over
 //! the remaining hosts.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -40,51 +41,73 @@ pub fn place(
 ) -> BTreeMap<IpAddr, NodeId> {
     let mut placed = BTreeMap::new();
     for vip in vips.keys() {
-        let stays = [requested.get(vip), holders.get(vip)].into_iter().flatten();
-        let able = |node: NodeId| candidates.iter().any(|it| it.node == node && it.can_hold(vip));
-        let mut stays = stays.filter(|node| able(**node));
-        if let Some(node) = stays.next() {
+        let mut hosts = [requested.get(vip), holders.get(vip)].into_iter().flatten();
+        if let Some(node) = hosts.find(|node| can_hold(candidates, **node, vip)) {
             placed.insert(*vip, *node);
         }
     }
+
     for (vip, spec) in vips {
         if placed.contains_key(vip) {
             continue;
         }
-        let full = candidates.iter().any(|it| !it.reserve && it.weight > 0 && it.can_hold(vip));
-        let first = candidates.iter().filter(|it| !(full && it.reserve));
-        let first: Vec<_> = first.copied().collect();
-        let able = first.iter().filter(|it| it.can_hold(vip));
-        let mut preferred = spec.prefer.iter();
-        let preferred = preferred.find_map(|name| able.clone().find(|it| it.name == name));
-        if let Some(host) = preferred.or_else(|| ranked_first(*vip, vips.len(), &placed, &first)) {
+
+        let hosts = without_needless_reserves(candidates, vip);
+        let host = first_preferred(vip, spec, &hosts)
+            .or_else(|| ranked_first(*vip, vips.len(), &placed, &hosts));
+        if let Some(host) = host {
             placed.insert(*vip, host.node);
         }
     }
     placed
 }
 
+fn can_hold(candidates: &[Candidate<'_>], node: NodeId, vip: &IpAddr) -> bool {
+    candidates.iter().any(|host| host.node == node && host.can_hold(vip))
+}
+
+/// Leaves out the reserve hosts if a regular one can take the VIP.
+fn without_needless_reserves<'a>(candidates: &[Candidate<'a>], vip: &IpAddr) -> Vec<Candidate<'a>> {
+    let mut hosts = candidates.to_vec();
+    if hosts.iter().any(|host| !host.reserve && host.weight > 0 && host.can_hold(vip)) {
+        hosts.retain(|host| !host.reserve);
+    }
+    hosts
+}
+
+fn first_preferred<'c, 'a>(
+    vip: &IpAddr,
+    spec: &Vip,
+    candidates: &'c [Candidate<'a>],
+) -> Option<&'c Candidate<'a>> {
+    spec.prefer
+        .iter()
+        .find_map(|name| candidates.iter().find(|host| host.name == name && host.can_hold(vip)))
+}
+
 fn ranked_first<'c, 'a>(
     vip: IpAddr,
-    vips: usize,
+    vip_count: usize,
     placed: &BTreeMap<IpAddr, NodeId>,
     candidates: &'c [Candidate<'a>],
 ) -> Option<&'c Candidate<'a>> {
-    let sum: u64 = candidates.iter().map(|it| u64::from(it.weight)).sum();
-    let has_room = |host: &&Candidate<'_>| {
-        let has = placed.values().filter(|node| **node == host.node).count() as u64;
-        // The host's share of all VIPs, rounded up.
-        has < (vips as u64 * u64::from(host.weight)).div_ceil(sum)
-    };
-    let weighing = candidates.iter().filter(|it| it.weight > 0 && it.can_hold(&vip));
-    let best = |hosts: &mut dyn Iterator<Item = &'c Candidate<'a>>| {
-        hosts.max_by(|a, b| {
-            let (a_score, b_score) = (score(vip, a), score(vip, b));
-            a_score.total_cmp(&b_score).then_with(|| b.name.cmp(a.name))
-        })
-    };
+    let total_weight: u64 = candidates.iter().map(|host| u64::from(host.weight)).sum();
+    let able = candidates.iter().filter(|host| host.weight > 0 && host.can_hold(&vip));
+
+    let below_share = able.clone().filter(|host| {
+        let held = placed.values().filter(|node| **node == host.node).count() as u64;
+        let share = (vip_count as u64 * u64::from(host.weight)).div_ceil(total_weight);
+        held < share
+    });
+    let best = below_share.max_by(|a, b| compare_rank(vip, a, b));
+
     // Preferences may have filled every share.
-    best(&mut weighing.clone().filter(has_room)).or_else(|| best(&mut weighing.clone()))
+    best.or_else(|| able.max_by(|a, b| compare_rank(vip, a, b)))
+}
+
+/// Of two hosts with equal scores, the one whose name sorts first ranks higher.
+fn compare_rank(vip: IpAddr, a: &Candidate<'_>, b: &Candidate<'_>) -> Ordering {
+    score(vip, a).total_cmp(&score(vip, b)).then_with(|| b.name.cmp(a.name))
 }
 
 /// Rendezvous hashing with weights: the host with the highest score wins a share of the addresses
@@ -98,11 +121,13 @@ fn score(vip: IpAddr, host: &Candidate<'_>) -> f64 {
     for byte in address.octets().iter().chain(host.name.as_bytes()) {
         hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
     }
+
     // Mix the hash: in FNV-1a, the last bytes barely affect the high bits.
     for factor in [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53] {
         hash = (hash ^ (hash >> 33)).wrapping_mul(factor);
     }
     hash ^= hash >> 33;
+
     // Uniform in (0, 1), from 53 bits, which an `f64` holds exactly.
     let uniform = ((hash >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
     -f64::from(host.weight) / uniform.ln()

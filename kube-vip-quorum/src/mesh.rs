@@ -79,9 +79,11 @@ impl Mesh {
             others: Mutex::default(),
             receiver,
         };
+
         let inner = Arc::new(inner);
-        let server = Server::listen(address, protection, Limits::default(), Arc::clone(&inner));
-        Ok(Self { server: server.await?, inner })
+        let server =
+            Server::listen(address, protection, Limits::default(), Arc::clone(&inner)).await?;
+        Ok(Self { inner, server })
     }
 
     /// The public key that peers need to authenticate this host.
@@ -105,19 +107,17 @@ impl Mesh {
             hosts.into_iter().map(|host| (host.key.number(&host.name), host)).collect();
         let listed = hosts.iter().map(|(node, host)| (*node, (host.name.clone(), host.key)));
         self.inner.keys.list(listed.collect());
-        self.connect(
-            hosts
-                .into_iter()
-                .map(|(node, Host { name, addresses, .. })| (node, Remote { name, addresses }))
-                .collect(),
-        );
+
+        let remotes = hosts
+            .into_iter()
+            .map(|(node, Host { name, addresses, .. })| (node, Remote { name, addresses }));
+        self.connect(remotes.collect());
     }
 
     /// Like [`Self::know`], for hosts that share a secret.
     pub fn know_by_name(&self, hosts: impl Iterator<Item = (String, Vec<SocketAddr>)>) {
-        self.connect(
-            hosts.map(|(name, addresses)| (id_of(&name), Remote { name, addresses })).collect(),
-        );
+        let remotes = hosts.map(|(name, addresses)| (id_of(&name), Remote { name, addresses }));
+        self.connect(remotes.collect());
     }
 
     fn connect(&self, hosts: BTreeMap<NodeId, Remote>) {
@@ -194,14 +194,10 @@ impl Handler for Inner {
 
     fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
         // A host may have been taken off the list since it connected.
-        let is_known = self.others().contains_key(&peer.node);
-        let answer = is_known.then(|| self.receiver.receive(&peer.name, body));
-        Box::pin(async move {
-            match answer {
-                Some(answer) => answer.await,
-                None => None,
-            }
-        })
+        if !self.others().contains_key(&peer.node) {
+            return Box::pin(async { None });
+        }
+        self.receiver.receive(&peer.name, body)
     }
 }
 

@@ -64,7 +64,7 @@ impl Cluster {
                 self.hosts.insert(*node, host.clone());
             }
             Command::Forget { node } => {
-                self.known(*node)?;
+                self.check_member(*node)?;
                 self.hosts.remove(node);
             }
             Command::Admit { name, admitted } => {
@@ -76,24 +76,25 @@ impl Cluster {
             }
             Command::Assign { vip, after, to } => self.assign(*vip, *after, *to)?,
             Command::Drain { node, drained } => {
-                self.known(*node)?;
+                self.check_member(*node)?;
                 if let Some(host) = self.hosts.get_mut(node) {
                     host.drained = *drained;
                 }
             }
             Command::Ready(verdicts) => {
                 for (backend, ready) in verdicts {
-                    match ready {
-                        true => self.unready.remove(backend),
-                        false => self.unready.insert(backend.clone()),
-                    };
+                    if *ready {
+                        self.unready.remove(backend);
+                    } else {
+                        self.unready.insert(backend.clone());
+                    }
                 }
             }
         }
         Ok(())
     }
 
-    fn known(&self, node: NodeId) -> Result<(), Refused> {
+    fn check_member(&self, node: NodeId) -> Result<(), Refused> {
         if self.hosts.contains_key(&node) { Ok(()) } else { Err(Refused::NoSuchHost { node }) }
     }
 
@@ -101,11 +102,13 @@ impl Cluster {
         if !self.vips.contains_key(&vip) {
             return Err(Refused::NoSuchVip { vip });
         }
-        self.known(to)?;
+        self.check_member(to)?;
+
         let epoch = self.assignments.get(&vip).map_or(0, |assignment| assignment.epoch);
         if epoch != after {
             return Err(Refused::Overtaken { vip, epoch });
         }
+
         self.epoch += 1;
         self.assignments.insert(vip, Assignment { node: to, epoch: self.epoch });
         Ok(())

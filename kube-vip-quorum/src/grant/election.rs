@@ -12,30 +12,32 @@ use crate::time::{Boot, Timing};
 #[derive(Clone, Debug)]
 pub struct Election {
     spread: Duration,
-    at: Option<Boot>,
+    next_round: Option<Boot>,
     round: u64,
     willing: BTreeSet<NodeId>,
 }
 
 impl Election {
     pub fn new(timing: &Timing) -> Self {
-        Self { spread: timing.election, at: None, round: 0, willing: BTreeSet::new() }
+        Self { spread: timing.election, next_round: None, round: 0, willing: BTreeSet::new() }
     }
 
     /// Starts a pre-vote round if one is due, counts `own` as a yes, and returns the round number. `free` is when
     /// this host may vote again; `random` provides jitter. Call every few milliseconds.
     pub fn canvass(&mut self, own: NodeId, free: Boot, random: u64, now: Boot) -> Option<u64> {
         if now < free {
-            self.at = None;
+            self.next_round = None;
             return None;
         }
-        let at = *self.at.get_or_insert(now.plus(jitter(self.spread, random)));
-        if now < at {
+
+        let due = *self.next_round.get_or_insert(now.plus(jitter(self.spread, random)));
+        if now < due {
             return None;
         }
+
         // Retry soon: pre-votes are cheap, a response may be lost, and peers may withhold their votes a little
         // longer.
-        self.at = Some(now.plus(self.spread / 4 + jitter(self.spread, random) / 2));
+        self.next_round = Some(now.plus(self.spread / 4 + jitter(self.spread, random) / 2));
         self.round += 1;
         self.willing = BTreeSet::from([own]);
         Some(self.round)
@@ -46,25 +48,26 @@ impl Election {
         if round != self.round || self.willing.is_empty() {
             return false;
         }
+
         self.willing.insert(node);
-        let enough = voters.agree(|node| self.willing.contains(&node));
-        if enough {
+        let has_majority = voters.agree(|node| self.willing.contains(&node));
+        if has_majority {
             self.willing.clear();
         }
-        enough
+        has_majority
     }
 
     /// Delays this host's campaign after it granted a pre-vote to a peer.
     pub fn encouraged(&mut self, random: u64, now: Boot) {
         let pause = self.spread / 2 + jitter(self.spread, random) / 2;
-        self.at = self.at.max(Some(now.plus(pause)));
+        self.next_round = self.next_round.max(Some(now.plus(pause)));
     }
 
     /// Delays this host's campaign after it voted for a peer, and cancels its pre-vote round, which could depose that
     /// peer.
     pub fn voted(&mut self, random: u64, now: Boot) {
         self.willing.clear();
-        self.at = Some(now.plus(self.spread * 2 + jitter(self.spread, random)));
+        self.next_round = Some(now.plus(self.spread * 2 + jitter(self.spread, random)));
     }
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{GrantRequest, GrantResponse, Held};
-use crate::cluster::{Cluster, NodeId};
+use super::{GrantRequest, GrantResponse, Granted, Held};
+use crate::cluster::{Assignment, Cluster, NodeId};
 use crate::time::{Boot, shortened};
 
 /// Ownership of a VIP during `since..until`, in this host's `CLOCK_BOOTTIME`. The kernel enforces it.
@@ -80,33 +80,52 @@ impl Holder {
     ) -> Vec<Lease> {
         let mut leases = Vec::new();
         for held in &answer.release {
-            if self.assigned(cluster, held) {
+            if self.is_assigned(cluster, held) {
                 leases.push(self.end(held.vip, held.epoch));
             }
         }
+
         for granted in &answer.granted {
-            let held = &granted.held;
-            let ended = self.ended.get(&held.vip).is_some_and(|epoch| *epoch >= held.epoch);
-            if !self.assigned(cluster, held) || ended {
-                continue;
+            if let Some(lease) = self.extended_lease(granted, asked, cluster, now) {
+                leases.push(lease);
             }
-            // Count from the request's send time, so that network delay cannot extend the lease.
-            let until = asked.plus(shortened(Duration::from_nanos(granted.remaining)));
-            let last = self.held.get(&held.vip).filter(|last| last.epoch == held.epoch);
-            if until <= last.map_or(now, |last| last.until.max(now)) {
-                continue;
-            }
-            let since = last.filter(|last| last.holds_at(now)).map_or(now, |last| last.since);
-            leases.push(Lease { vip: held.vip, since, until, epoch: held.epoch });
         }
         leases
+    }
+
+    /// The lease that follows from a grant. `None` if the grant is obsolete, or would not extend ownership.
+    fn extended_lease(
+        &self,
+        granted: &Granted,
+        asked: Boot,
+        cluster: &Cluster,
+        now: Boot,
+    ) -> Option<Lease> {
+        let held = &granted.held;
+        let has_ended = self.ended.get(&held.vip).is_some_and(|epoch| *epoch >= held.epoch);
+        if !self.is_assigned(cluster, held) || has_ended {
+            return None;
+        }
+
+        // Count from the request's send time, so that network delay cannot extend the lease.
+        let until = asked.plus(shortened(Duration::from_nanos(granted.remaining)));
+        let last = self.held.get(&held.vip).filter(|last| last.epoch == held.epoch);
+        if until <= now || last.is_some_and(|last| until <= last.until) {
+            return None;
+        }
+
+        let since = match last {
+            Some(last) if last.holds_at(now) => last.since,
+            _ => now,
+        };
+        Some(Lease { vip: held.vip, since, until, epoch: held.epoch })
     }
 
     /// Ends the leases whose assignments are no longer in `cluster`.
     pub fn applied(&mut self, cluster: &Cluster) -> Vec<Lease> {
         let held = self.held.values().filter(|lease| lease.until > Boot(0));
         let held = held.map(|lease| Held { vip: lease.vip, epoch: lease.epoch });
-        let lost: Vec<_> = held.filter(|held| !self.assigned(cluster, held)).collect();
+        let lost: Vec<_> = held.filter(|held| !self.is_assigned(cluster, held)).collect();
         lost.into_iter().map(|held| self.end(held.vip, held.epoch)).collect()
     }
 
@@ -123,9 +142,9 @@ impl Holder {
         self.held.values().filter(move |lease| lease.holds_at(now))
     }
 
-    fn assigned(&self, cluster: &Cluster, held: &Held) -> bool {
+    fn is_assigned(&self, cluster: &Cluster, held: &Held) -> bool {
         let assignment = cluster.assignments.get(&held.vip);
-        assignment.is_some_and(|it| it.node == self.node && it.epoch == held.epoch)
+        assignment == Some(&Assignment { node: self.node, epoch: held.epoch })
     }
 
     fn end(&mut self, vip: IpAddr, epoch: u64) -> Lease {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Acknowledgements, GrantRequest, GrantResponse, Granted, Held, Voters};
 use crate::assign::{self, Candidate};
-use crate::cluster::{Cluster, Command, Host, LeaderTerm, NodeId};
+use crate::cluster::{Assignment, Cluster, Command, LeaderTerm, NodeId};
 use crate::time::{Boot, Timing};
 
 /// How this host became the leader.
@@ -100,11 +100,18 @@ impl LeaderState {
         claim: LeadershipOrigin,
         now: Boot,
     ) -> Self {
-        let (frozen_until, gone) = match claim {
-            LeadershipOrigin::Elected { after } => (now, after.filter(|after| *after != id.leader)),
-            LeadershipOrigin::Named => (now.plus(timing.withheld()), None),
+        let frozen_until = match claim {
+            LeadershipOrigin::Elected { .. } => now,
+            LeadershipOrigin::Named => now.plus(timing.withheld()),
         };
-        let silent = LastRequest { at: None, fit: true, reserve: false };
+
+        let mut last_request = BTreeMap::new();
+        if let LeadershipOrigin::Elected { after: Some(predecessor) } = claim
+            && predecessor != id.leader
+        {
+            last_request.insert(predecessor, LastRequest { at: None, fit: true, reserve: false });
+        }
+
         Self {
             id,
             timing,
@@ -113,7 +120,7 @@ impl LeaderState {
             last_tick: now,
             frozen_until,
             closed: false,
-            last_request: gone.map(|gone| (gone, silent)).into_iter().collect(),
+            last_request,
             issued: BTreeMap::new(),
             moving: BTreeMap::new(),
         }
@@ -145,8 +152,9 @@ impl LeaderState {
         let last_request = LastRequest { at: Some(now), fit: ask.fit, reserve: ask.reserve };
         self.last_request.insert(ask.node, last_request);
         for held in &ask.released {
-            self.released(ask.node, held, cluster);
+            self.record_release(ask.node, held, cluster);
         }
+
         let end = self.grants_until(now);
         let mut answer =
             GrantResponse { tenure: self.id, granted: Vec::new(), release: Vec::new() };
@@ -158,6 +166,7 @@ impl LeaderState {
                 }
                 continue;
             }
+
             let Some(end) = end else { continue };
             let basis = self.ledger.majority().unwrap_or_default();
             self.issued.insert(vip, IssuedGrant { node: ask.node, epoch, basis });
@@ -167,15 +176,18 @@ impl LeaderState {
         answer
     }
 
-    fn released(&mut self, node: NodeId, held: &Held, cluster: &Cluster) {
+    fn record_release(&mut self, node: NodeId, held: &Held, cluster: &Cluster) {
         let assignment = cluster.assignments.get(&held.vip);
-        if !assignment.is_some_and(|it| it.node == node && it.epoch == held.epoch) {
+        if assignment != Some(&Assignment { node, epoch: held.epoch }) {
             return;
         }
+
         // A VIP that was released unrequested needs a new epoch, even if it stays on the same host.
         let moving = self.moving.entry(held.vip).or_insert(PendingMove::new(held.epoch, node));
         moving.released |= moving.epoch == held.epoch;
-        if self.issued.get(&held.vip).is_some_and(|it| it.node == node && it.epoch <= held.epoch) {
+
+        let grant = self.issued.get(&held.vip);
+        if grant.is_some_and(|grant| grant.node == node && grant.epoch <= held.epoch) {
             self.issued.remove(&held.vip);
         }
     }
@@ -198,6 +210,7 @@ impl LeaderState {
         let Some((to, host)) = cluster.named(name) else {
             return Err(MoveError::NoSuchHost(name.to_owned()));
         };
+
         if host.drained {
             return Err(MoveError::Drained(name.to_owned()));
         }
@@ -208,14 +221,18 @@ impl LeaderState {
         if !candidates.iter().any(|candidate| candidate.node == to && candidate.can_hold(&vip)) {
             return Err(MoveError::Unfit { host: name.to_owned(), vip });
         }
+
         let assignment = cluster.assignments.get(&vip);
-        if assignment.is_some_and(|it| it.node == to) && !self.moving.contains_key(&vip) {
+        if assignment.is_some_and(|assignment| assignment.node == to)
+            && !self.moving.contains_key(&vip)
+        {
             return Ok(());
         }
-        let epoch = assignment.map_or(0, |it| it.epoch);
+        let epoch = assignment.map_or(0, |assignment| assignment.epoch);
         let moving = self.moving.entry(vip).or_insert(PendingMove::new(epoch, to));
         if !moving.proposed {
-            (moving.to, moving.asked) = (to, true);
+            moving.to = to;
+            moving.asked = true;
         }
         Ok(())
     }
@@ -237,33 +254,25 @@ impl LeaderState {
         if self.closed {
             return Vec::new();
         }
-        let epoch_of = |vip: &IpAddr| cluster.assignments.get(vip).map_or(0, |it| it.epoch);
-        self.moving
-            .retain(|vip, moving| cluster.vips.contains_key(vip) && moving.epoch == epoch_of(vip));
+
+        self.moving.retain(|vip, moving| {
+            cluster.vips.contains_key(vip) && moving.epoch == epoch_of(cluster, vip)
+        });
         self.issued.retain(|_, issued| now < issued.basis.plus(self.timing.withheld()));
+
         let candidates = self.candidates(cluster, now);
         let requested = self.moving.iter().filter(|(_, moving)| moving.asked);
         let requested: BTreeMap<_, _> = requested.map(|(vip, moving)| (*vip, moving.to)).collect();
-        let holders = cluster.assignments.iter().map(|(vip, it)| (*vip, it.node)).collect();
+        let holders =
+            cluster.assignments.iter().map(|(vip, assignment)| (*vip, assignment.node)).collect();
         let targets = assign::place(&cluster.vips, &holders, &requested, &candidates);
 
         let mut commands = Vec::new();
         for vip in cluster.vips.keys() {
-            let assigned = cluster.assignments.get(vip).map(|it| it.node);
-            let target = targets.get(vip).copied();
-            match (target, self.moving.get_mut(vip)) {
-                (_, Some(moving)) if moving.proposed => continue,
-                // Cancel the move: the current host is the target again, or there is no candidate.
-                (to, Some(moving)) if (to.is_none() || to == assigned) && !moving.released => {
-                    self.moving.remove(vip);
-                    continue;
-                }
-                (Some(to), Some(moving)) => moving.to = to,
-                (Some(to), None) if Some(to) != assigned => {
-                    self.moving.insert(*vip, PendingMove::new(epoch_of(vip), to));
-                }
-                _ => continue,
+            if !self.update_move(vip, targets.get(vip).copied(), cluster) {
+                continue;
             }
+
             let Some(moving) = self.moving.get_mut(vip) else { continue };
             let nobody_holds =
                 !self.issued.contains_key(vip) && (moving.released || now >= self.frozen_until);
@@ -273,6 +282,29 @@ impl LeaderState {
             }
         }
         commands
+    }
+
+    /// Starts, redirects or cancels the move of a VIP. Returns whether it has a move to `target` that is yet to be
+    /// proposed.
+    fn update_move(&mut self, vip: &IpAddr, target: Option<NodeId>, cluster: &Cluster) -> bool {
+        let assigned = cluster.assignments.get(vip).map(|assignment| assignment.node);
+        match (target, self.moving.get_mut(vip)) {
+            (_, Some(moving)) if moving.proposed => false,
+            // Cancel the move: the current host is the target again, or there is no candidate.
+            (to, Some(moving)) if (to.is_none() || to == assigned) && !moving.released => {
+                self.moving.remove(vip);
+                false
+            }
+            (Some(to), Some(moving)) => {
+                moving.to = to;
+                true
+            }
+            (Some(to), None) if Some(to) != assigned => {
+                self.moving.insert(*vip, PendingMove::new(epoch_of(cluster, vip), to));
+                true
+            }
+            _ => false,
+        }
     }
 
     /// Records that the state machine rejected a proposal, so that it is planned again.
@@ -291,7 +323,7 @@ impl LeaderState {
         let mut nodes = BTreeSet::new();
         for (vip, moving) in &mut self.moving {
             let waits = !moving.released && !moving.proposed && now >= moving.nudge_at;
-            if let (true, Some(assignment)) = (waits, cluster.assignments.get(vip)) {
+            if waits && let Some(assignment) = cluster.assignments.get(vip) {
                 moving.nudge_at = now.plus(self.timing.heartbeat);
                 nodes.insert(assignment.node);
             }
@@ -315,11 +347,11 @@ impl LeaderState {
 
     /// Whether a host has sent a request recently, eligible or not.
     pub fn asks(&self, node: NodeId, now: Boot) -> bool {
-        let fresh = |at| now < Boot::plus(at, self.timing.dead_after);
+        let is_recent = |at| now < Boot::plus(at, self.timing.dead_after);
         match self.last_request.get(&node) {
-            Some(last_request) => last_request.at.is_some_and(fresh),
+            Some(last_request) => last_request.at.is_some_and(is_recent),
             // No request yet: count the timeout from the start of the term.
-            None => fresh(self.began),
+            None => is_recent(self.began),
         }
     }
 
@@ -331,18 +363,23 @@ impl LeaderState {
     fn candidates<'a>(&self, cluster: &'a Cluster, now: Boot) -> Vec<Candidate<'a>> {
         let able =
             cluster.hosts.iter().filter(|(node, host)| !host.drained && self.alive(**node, now));
-        let candidate = |(node, host): (&NodeId, &'a Host)| Candidate {
+        let candidates = able.map(|(node, host)| Candidate {
             node: *node,
             name: &host.name,
             weight: host.weight,
             vips: host.vips.as_ref(),
             reserve: self.last_request.get(node).is_some_and(|last_request| last_request.reserve),
-        };
-        able.map(candidate).collect()
+        });
+        candidates.collect()
     }
 
     /// Age of the newest heartbeat acknowledged by a majority.
     pub fn majority_age(&self, now: Boot) -> Option<Duration> {
         Some(now.since(self.ledger.majority()?))
     }
+}
+
+/// The epoch of a VIP's assignment; 0 if it is unassigned.
+fn epoch_of(cluster: &Cluster, vip: &IpAddr) -> u64 {
+    cluster.assignments.get(vip).map_or(0, |assignment| assignment.epoch)
 }

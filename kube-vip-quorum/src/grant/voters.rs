@@ -43,12 +43,13 @@ impl Voters {
 
     /// The greatest value that a majority of every set has reached. `reached` returns a voter's value.
     pub fn agreed<T: Ord>(&self, reached: impl Fn(NodeId) -> Option<T>) -> Option<T> {
-        let of = |set: &BTreeSet<NodeId>| {
+        let per_set = self.0.iter().map(|set| {
             let mut values: Vec<_> = set.iter().map(|node| reached(*node)).collect();
             values.sort_unstable();
             // The values are ascending, so a majority has reached the one at this index.
-            values.swap_remove(set.len() - (set.len() / 2 + 1))
-        };
-        self.0.iter().map(of).min().flatten()
+            let majority = set.len() / 2 + 1;
+            values.swap_remove(set.len() - majority)
+        });
+        per_set.min().flatten()
     }
 }

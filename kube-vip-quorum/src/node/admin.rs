@@ -8,11 +8,11 @@ use openraft::error::{ClientWriteError, RaftError};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::Inner;
 use super::wire::{Request, Response};
-use crate::cluster::{Command, Host, NodeId, Refused, Vip};
+use super::{Inner, established};
+use crate::cluster::{Cluster, Command, Host, LeaderTerm, NodeId, Refused, Vip};
 use crate::grant::{LeaderState, MoveError};
-use crate::transport::Lane;
+use crate::transport::{CallError, Lane};
 
 /// An admin command for the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,22 +60,21 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {
     /// Runs a command on the leader, retrying until one is reachable.
-    pub(super) async fn order(&self, order: AdminCommand) -> Result<(), AdminError> {
+    pub(super) async fn submit(&self, command: AdminCommand) -> Result<(), AdminError> {
         let deadline = Instant::now() + COMMAND_TIMEOUT;
         let mut why = "no leader is elected".to_owned();
+
         while Instant::now() < deadline {
-            match self.store.follows() {
-                Some(leader) if leader.leader == self.store.node() => {
-                    match self.execute(&order).await {
-                        Err(AdminError::NoLeader(reason)) => why = reason,
-                        result => return result,
-                    }
-                }
-                Some(leader) => match self.forward_to_leader(leader.leader, &order).await {
+            if let Some(LeaderTerm { leader, .. }) = self.store.follows() {
+                let result = if leader == self.store.node() {
+                    self.execute(&command).await
+                } else {
+                    self.forward_to_leader(leader, &command).await
+                };
+                match result {
                     Err(AdminError::NoLeader(reason)) => why = reason,
                     result => return result,
-                },
-                None => {}
+                }
             }
             sleep(self.settings.timing.heartbeat).await;
         }
@@ -85,19 +84,17 @@ impl Inner {
     async fn forward_to_leader(
         &self,
         leader: NodeId,
-        order: &AdminCommand,
+        command: &AdminCommand,
     ) -> Result<(), AdminError> {
         let Some(client) = self.links.peer(leader) else {
             return Err(AdminError::NoLeader("unknown leader address".to_owned()));
         };
-        match self
-            .links
-            .call(&client, Lane::Bulk, &Request::Order(order.clone()), COMMAND_TIMEOUT)
-            .await
-        {
+
+        let request = Request::Order(command.clone());
+        match self.links.call(&client, Lane::Bulk, &request, COMMAND_TIMEOUT).await {
             Ok(Response::Ordered(result)) => result,
             Ok(_) => Err(AdminError::NoLeader("unexpected response".to_owned())),
-            Err(error @ crate::transport::CallError::Unreachable { .. }) => {
+            Err(error @ CallError::Unreachable { .. }) => {
                 Err(AdminError::NoLeader(error.to_string()))
             }
             Err(error) => Err(AdminError::Unconfirmed(error.to_string())),
@@ -105,9 +102,9 @@ impl Inner {
     }
 
     /// Executes a command as the leader.
-    pub(super) async fn execute(&self, order: &AdminCommand) -> Result<(), AdminError> {
+    pub(super) async fn execute(&self, command: &AdminCommand) -> Result<(), AdminError> {
         // A description repeats the host's drain, so no drain may be written between its read and its write.
-        let _writing = match order {
+        let _writing = match command {
             AdminCommand::Drain { .. } | AdminCommand::Describe { .. } => {
                 Some(self.host_records.lock().await)
             }
@@ -122,31 +119,23 @@ impl Inner {
         }
 
         let cluster = &applied.cluster;
-        let named = |name: &String| {
-            cluster.named(name).map(|(node, host)| (node, host.clone())).ok_or_else(|| {
-                let names = cluster.hosts.values().map(|it| it.name.as_str());
-                let names: Vec<_> = names.collect::<BTreeSet<_>>().into_iter().collect();
-                let names = names.join(", ");
-                AdminError::Refused(format!("unknown host {name:?}; the members are {names}"))
-            })
-        };
-        match order {
+        match command {
             AdminCommand::Move { vip, host } => self.move_to(*vip, host).await,
             AdminCommand::Drain { host, drained } => {
-                let (node, _) = named(host)?;
+                let node = member_id(cluster, host)?;
                 self.write(Command::Drain { node, drained: *drained }).await
             }
             AdminCommand::Admit { host } => {
                 self.write(Command::Admit { name: host.clone(), admitted: true }).await
             }
             AdminCommand::Remove { host } => {
-                let (node, _) = named(host)?;
+                let node = member_id(cluster, host)?;
                 self.write(Command::Admit { name: host.clone(), admitted: false }).await?;
                 self.remove(node).await?;
                 self.write(Command::Forget { node }).await
             }
             AdminCommand::Retire { host } => {
-                let (node, _) = named(host)?;
+                let node = member_id(cluster, host)?;
                 self.ensure_unresponsive(node, host).await?;
                 self.remove(node).await?;
                 self.write(Command::Forget { node }).await
@@ -157,6 +146,7 @@ impl Inner {
                 if known.is_none() && !self.voters().contains(*node) {
                     return Err(AdminError::Refused("the host is not a cluster member".to_owned()));
                 }
+
                 let drained = known.is_some_and(|known| known.drained);
                 let host = Host { drained, ..host.clone() };
                 self.write(Command::Host { node: *node, host }).await
@@ -171,10 +161,10 @@ impl Inner {
             let applied = self.applied.borrow().clone();
             let moved = {
                 let mut lead = self.lead();
-                let tenure = lead.as_mut().filter(|tenure| applied.tenure == Some(tenure.id()));
-                let tenure = tenure.ok_or_else(not_leading)?;
+                let tenure = established(&mut lead, &applied).ok_or_else(not_leading)?;
                 tenure.move_to(vip, host, &applied.cluster, self.clock.now())
             };
+
             match moved {
                 Err(MoveError::Silent(_)) if began.elapsed() < UNRESPONSIVE_TIMEOUT => {
                     sleep(self.settings.timing.heartbeat).await;
@@ -191,6 +181,7 @@ impl Inner {
     async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
         let began = Instant::now();
         let mut silent_since = began;
+
         while silent_since.elapsed() < UNRESPONSIVE_TIMEOUT {
             let asks = self.lead().as_ref().map(|tenure| tenure.asks(node, self.clock.now()));
             if asks.ok_or_else(not_leading)? {
@@ -217,6 +208,16 @@ impl Inner {
             Err(error) => Err(AdminError::Unconfirmed(error.to_string())),
         }
     }
+}
+
+fn member_id(cluster: &Cluster, name: &str) -> Result<NodeId, AdminError> {
+    if let Some((node, _)) = cluster.named(name) {
+        return Ok(node);
+    }
+
+    let names: BTreeSet<&str> = cluster.hosts.values().map(|host| host.name.as_str()).collect();
+    let names = Vec::from_iter(names).join(", ");
+    Err(AdminError::Refused(format!("unknown host {name:?}; the members are {names}")))
 }
 
 pub(super) fn not_leading() -> AdminError {

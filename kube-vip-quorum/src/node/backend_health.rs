@@ -73,6 +73,7 @@ impl Inner {
         if tenure.grants_until(now).is_none() || !tenure.is_asked(now) {
             return;
         }
+
         let hosts = applied.cluster.hosts.keys().copied();
         let alive: BTreeSet<_> = hosts.filter(|node| tenure.asks(*node, now)).collect();
         let id = tenure.id();
@@ -80,22 +81,27 @@ impl Inner {
         if verdicts.is_empty() {
             return;
         }
+
         for (backend, ready) in &verdicts {
             let state = if *ready { "ready" } else { "unready" };
             tracing::info!(%backend, "marking backend {state} on all hosts");
         }
+
         let inner = Arc::clone(self);
-        self.spawn(async move {
-            if let Err(error) = inner.write(Command::Ready(verdicts)).await {
-                tracing::debug!(%error, "failed to commit backend readiness; retrying");
-                sleep(inner.settings.timing.heartbeat).await;
-            }
-            let mut aggregator = inner.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
-            if aggregator.tenure() == id {
-                aggregator.settled();
-            }
-            drop(aggregator);
-            inner.wake.notify_one();
-        });
+        self.spawn(async move { inner.commit_readiness(id, Command::Ready(verdicts)).await });
+    }
+
+    async fn commit_readiness(&self, tenure: LeaderTerm, command: Command) {
+        if let Err(error) = self.write(command).await {
+            tracing::debug!(%error, "failed to commit backend readiness; retrying");
+            sleep(self.settings.timing.heartbeat).await;
+        }
+
+        let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
+        if aggregator.tenure() == tenure {
+            aggregator.settled();
+        }
+        drop(aggregator);
+        self.wake.notify_one();
     }
 }

@@ -1,5 +1,6 @@
 //! The node's timer loop: heartbeats, grant requests, elections and VIP placement.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -9,9 +10,9 @@ use openraft::ServerState;
 use tokio::time::sleep;
 
 use super::wire::{RenewRequest, RenewResponse, Request, Response};
-use super::{Inner, random};
+use super::{Inner, established, random};
 use crate::cluster::{Command, Host, LeaderTerm, NodeId};
-use crate::grant::{LeaderState, LeadershipOrigin, Lease, Voters};
+use crate::grant::{Holder, LeaderState, LeadershipOrigin, Lease, Voters};
 use crate::raft::{Applied, elected};
 use crate::time::Boot;
 
@@ -20,9 +21,9 @@ const RAFT_HEARTBEAT_EVERY: u32 = 5;
 
 /// Deadlines and state carried between iterations of the event loop.
 struct LoopState {
-    heartbeat: Boot,
-    ask: Boot,
-    beats: u32,
+    next_heartbeat: Boot,
+    next_request: Boot,
+    heartbeats: u32,
     follows: Option<LeaderTerm>,
     assigned: Vec<(IpAddr, u64)>,
     /// The previous leader, other than this host.
@@ -32,18 +33,19 @@ struct LoopState {
 /// Runs until the task is aborted or Raft stops.
 pub(super) async fn run(inner: Arc<Inner>) {
     let now = inner.clock.now();
-    let mut times = LoopState {
-        heartbeat: now,
-        ask: now,
-        beats: 0,
+    let mut state = LoopState {
+        next_heartbeat: now,
+        next_request: now,
+        heartbeats: 0,
         follows: None,
         assigned: Vec::new(),
         predecessor: None,
     };
     let mut applied = inner.applied.clone();
     let mut metrics = inner.raft.server_metrics();
+
     loop {
-        inner.turn(&mut times).await;
+        inner.turn(&mut state).await;
         if let Some(failure) = inner.failure() {
             // Stop participating. Held leases expire at their deadlines.
             inner.failed.store(true, Ordering::Relaxed);
@@ -53,13 +55,14 @@ pub(super) async fn run(inner: Arc<Inner>) {
             inner.publish();
             return;
         }
-        let pause = inner.pause(&times).await;
+
+        let pause = inner.time_to_deadline(&state).await;
         // The watch channels close when Raft stops. The next iteration reports the cause.
         let ended = tokio::select! {
             () = sleep(pause) => false,
             () = inner.wake.notified() => false,
             () = inner.ask.notified() => {
-                times.ask = Boot(0);
+                state.next_request = Boot(0);
                 false
             }
             changed = applied.changed() => changed.is_err(),
@@ -72,57 +75,68 @@ pub(super) async fn run(inner: Arc<Inner>) {
 }
 
 impl Inner {
-    async fn turn(self: &Arc<Self>, times: &mut LoopState) {
+    async fn turn(self: &Arc<Self>, state: &mut LoopState) {
         let now = self.clock.now();
+        let interval = self.settings.timing.heartbeat;
         self.sync_peer_clients();
+
         let follows = self.store.follows();
-        if follows != times.follows {
-            let other = follows.filter(|leader| leader.leader != self.store.node());
-            times.predecessor = other.map(|leader| leader.leader).or(times.predecessor);
-            (times.follows, times.ask) = (follows, now);
+        if follows != state.follows {
+            if let Some(LeaderTerm { leader, .. }) = follows
+                && leader != self.store.node()
+            {
+                state.predecessor = Some(leader);
+            }
+            state.follows = follows;
+            state.next_request = now;
         }
-        if self.sync_leadership(times.predecessor, now) {
-            times.heartbeat = now;
+        if self.sync_leadership(state.predecessor, now) {
+            state.next_heartbeat = now;
         }
+
         let applied = self.applied.borrow().clone();
         let assigned: Vec<_> = applied.cluster.of(self.store.node()).collect();
-        if self.end_lost(&applied) || assigned != times.assigned {
-            (times.assigned, times.ask) = (assigned, now);
+        if self.release_unassigned(&applied) || assigned != state.assigned {
+            state.assigned = assigned;
+            state.next_request = now;
         }
-        if now >= times.heartbeat {
-            times.heartbeat = now.plus(self.settings.timing.heartbeat);
-            times.beats = times.beats.wrapping_add(1);
-            self.heartbeat(times.beats).await;
+
+        if now >= state.next_heartbeat {
+            state.next_heartbeat = now.plus(interval);
+            state.heartbeats = state.heartbeats.wrapping_add(1);
+            self.send_heartbeats(state.heartbeats).await;
         }
-        if now >= times.ask {
-            times.ask = now.plus(self.settings.timing.heartbeat);
-            if self.awaits_grant(&applied, now) {
-                times.ask = now.plus(self.settings.timing.heartbeat / 4);
-            }
+
+        if now >= state.next_request {
+            let delay = if self.awaits_grant(&applied, now) { interval / 4 } else { interval };
+            state.next_request = now.plus(delay);
             self.request_grants(follows);
         }
+
         self.canvass(now).await;
         self.plan();
         self.publish();
     }
 
-    /// Time until the next deadline.
-    async fn pause(&self, times: &LoopState) -> Duration {
+    async fn time_to_deadline(&self, state: &LoopState) -> Duration {
         let now = self.clock.now();
-        let mut due = times.ask;
+        let mut due = state.next_request;
         if let Some(tenure) = &*self.lead() {
-            due = due.min(times.heartbeat).min(tenure.wake(now).unwrap_or(due));
+            due = due.min(state.next_heartbeat).min(tenure.wake(now).unwrap_or(due));
         }
+
         // A lease may expire before the next grant request.
-        let ends = self.holder().holding(now).map(|lease| lease.until).min();
-        due = due.min(ends.unwrap_or(due));
-        let free = self.voter.lock().await.until();
+        let first_expiry = self.holder().holding(now).map(|lease| lease.until).min();
+        due = due.min(first_expiry.unwrap_or(due));
+
+        let withheld_until = self.voter.lock().await.until();
         let may_stand = self.lead().is_none() && self.is_voter();
-        if may_stand && free > now {
-            due = due.min(free);
+        if may_stand && withheld_until > now {
+            due = due.min(withheld_until);
         }
+
         let pause = due.since(now).max(Duration::from_millis(1));
-        if may_stand && free <= now { pause.min(Duration::from_millis(5)) } else { pause }
+        if may_stand && withheld_until <= now { pause.min(Duration::from_millis(5)) } else { pause }
     }
 
     /// The fatal error that stopped this node, if any.
@@ -134,6 +148,7 @@ impl Inner {
         if let Some(failure) = self.store.log().failure() {
             return Some(failure);
         }
+
         let running = self.raft.metrics().borrow().running_state.clone();
         match running {
             Err(error) => Some(format!("Raft stopped on this host: {error}")),
@@ -151,62 +166,64 @@ impl Inner {
         let id = elected(&metrics.vote).filter(|id| leads && id.leader == self.store.node());
         // Only the vote on disk counts, as for every other voter.
         let id = id.filter(|id| self.store.follows() == Some(*id));
+
         let mut lead = self.lead();
         if lead.as_ref().map(LeaderState::id) == id {
             return false;
         }
+
         *lead = id.map(|id| {
             let named = *self.named.lock().unwrap_or_else(PoisonError::into_inner);
             let withheld = self.settings.timing.withheld();
             // After the withholding period, the previous leader's grants have expired even after a transfer.
-            let claim = match named {
+            let origin = match named {
                 Some(named) if now < named.plus(withheld) => LeadershipOrigin::Named,
                 _ => LeadershipOrigin::Elected { after: predecessor },
             };
+
             let voters = metrics.membership_config.membership().get_joint_config().clone();
             tracing::info!(
                 term = id.term,
-                handover = claim == LeadershipOrigin::Named,
+                handover = origin == LeadershipOrigin::Named,
                 "elected quorum leader"
             );
-            LeaderState::new(id, self.settings.timing, Voters::new(voters), claim, now)
+            LeaderState::new(id, self.settings.timing, Voters::new(voters), origin, now)
         });
         lead.is_some()
     }
 
     /// Sends a heartbeat to every voter, and records each acknowledgement with the send time.
-    async fn heartbeat(self: &Arc<Self>, beats: u32) {
-        let started = {
+    async fn send_heartbeats(self: &Arc<Self>, count: u32) {
+        let (id, sent, voters) = {
             let mut lead = self.lead();
-            lead.as_mut().map(|tenure| {
-                let sent = self.clock.now();
-                tenure.ledger().sending(sent);
-                (tenure.id(), sent, tenure.ledger().voters().all())
-            })
+            let Some(tenure) = lead.as_mut() else { return };
+            let sent = self.clock.now();
+            tenure.ledger().sending(sent);
+            (tenure.id(), sent, tenure.ledger().voters().all())
         };
-        let Some((id, sent, voters)) = started else { return };
+
         if self.acknowledge(id).await {
-            self.acknowledged(id, id.leader, sent);
+            self.record_acknowledgement(id, id.leader, sent);
         }
+
         for node in voters.into_iter().filter(|node| *node != id.leader) {
             let Some(client) = self.links.peer(node) else { continue };
             let inner = Arc::clone(self);
             self.spawn(async move {
                 let request = Request::Heartbeat { tenure: id };
-                let lane = inner.links.urgent();
-                let within = inner.settings.timing.lease;
-                let answer = inner.links.call(&client, lane, &request, within).await;
+                let answer = inner.links.call_urgent(&client, &request).await;
                 if let Ok(Response::Acknowledged(true)) = answer {
-                    inner.acknowledged(id, node, sent);
+                    inner.record_acknowledgement(id, node, sent);
                 }
             });
         }
-        if beats.is_multiple_of(RAFT_HEARTBEAT_EVERY) {
+
+        if count.is_multiple_of(RAFT_HEARTBEAT_EVERY) {
             self.trigger_raft_heartbeat();
         }
     }
 
-    fn acknowledged(&self, id: LeaderTerm, node: NodeId, sent: Boot) {
+    fn record_acknowledgement(&self, id: LeaderTerm, node: NodeId, sent: Boot) {
         if let Some(tenure) = self.lead().as_mut().filter(|tenure| tenure.id() == id) {
             tenure.ledger().acknowledged(node, sent);
         }
@@ -227,43 +244,56 @@ impl Inner {
     fn request_grants(self: &Arc<Self>, follows: Option<LeaderTerm>) {
         let Some(leader) = follows else { return };
         let inner = Arc::clone(self);
-        self.spawn(async move {
-            // Read the clock before sending: the lease is counted from this time.
-            let asked = inner.clock.now();
-            let index = inner.applied.borrow().index;
-            let ask = inner.holder().ask(index);
-            let report = inner.reporter().news(leader);
-            let request = RenewRequest { ask, news: report.clone() };
-            let reply = if leader.leader == inner.store.node() {
-                inner.answer(&request)
-            } else {
-                let Some(client) = inner.links.peer(leader.leader) else { return };
-                let (lane, within) = (inner.links.urgent(), inner.settings.timing.lease);
-                match inner.links.call(&client, lane, &Request::Ask(request), within).await {
-                    Ok(Response::Answer(reply)) => Some(reply),
-                    _ => None,
-                }
-            };
-            let Some(RenewResponse { answer, heard, agreed, seed }) = reply else { return };
-            // Adopt the seed before reporting this host as in sync, which startup waits for.
-            if let (Some(keyring), Some(seed)) = (inner.settings.protection.keyring(), seed) {
-                keyring.agree(seed);
-            }
-            let applied = inner.applied.borrow().clone();
-            inner.reporter().heard(&report, heard);
-            if agreed.is_some_and(|index| applied.index >= index) {
-                inner.mark_synced(asked);
-            }
-            let mut holder = inner.holder();
-            let leases = holder.answered(asked, &answer, &applied.cluster, inner.clock.now());
-            let gave_back = inner.write_leases(&mut holder, leases);
-            drop(holder);
-            if gave_back {
-                inner.ask.notify_one();
-            } else {
-                inner.wake.notify_one();
-            }
-        });
+        self.spawn(async move { inner.renew_grants(leader).await });
+    }
+
+    async fn renew_grants(self: &Arc<Self>, leader: LeaderTerm) {
+        // Read the clock before sending: the lease is counted from this time.
+        let asked = self.clock.now();
+        let index = self.applied.borrow().index;
+        let ask = self.holder().ask(index);
+        let report = self.reporter().news(leader);
+
+        let request = RenewRequest { ask, news: report.clone() };
+        let response = self.ask_leader(leader.leader, request).await;
+        let Some(RenewResponse { answer, heard, agreed, seed }) = response else { return };
+
+        // Adopt the seed before reporting this host as in sync, which startup waits for.
+        if let (Some(keyring), Some(seed)) = (self.settings.protection.keyring(), seed) {
+            keyring.agree(seed);
+        }
+        let applied = self.applied.borrow().clone();
+        self.reporter().heard(&report, heard);
+        if agreed.is_some_and(|index| applied.index >= index) {
+            self.mark_synced(asked);
+        }
+
+        let mut holder = self.holder();
+        let leases = holder.answered(asked, &answer, &applied.cluster, self.clock.now());
+        let has_released = self.write_leases(&mut holder, leases);
+        drop(holder);
+
+        if has_released {
+            self.ask.notify_one();
+        } else {
+            self.wake.notify_one();
+        }
+    }
+
+    async fn ask_leader(
+        self: &Arc<Self>,
+        leader: NodeId,
+        request: RenewRequest,
+    ) -> Option<RenewResponse> {
+        if leader == self.store.node() {
+            return self.answer(&request);
+        }
+
+        let client = self.links.peer(leader)?;
+        match self.links.call_urgent(&client, &Request::Ask(request)).await {
+            Ok(Response::Answer(response)) => Some(response),
+            _ => None,
+        }
     }
 
     /// Whether a VIP assigned to this host has no valid lease.
@@ -274,31 +304,27 @@ impl Inner {
     }
 
     /// Releases VIPs that are no longer assigned to this host. Returns true if there were any.
-    fn end_lost(&self, applied: &Applied) -> bool {
+    fn release_unassigned(&self, applied: &Applied) -> bool {
         let mut holder = self.holder();
         let leases = holder.applied(&applied.cluster);
         self.write_leases(&mut holder, leases)
     }
 
     /// Writes leases to the kernel in order, under the holder's lock. Returns true if one was released.
-    fn write_leases(
-        &self,
-        holder: &mut crate::grant::Holder,
-        leases: impl IntoIterator<Item = Lease>,
-    ) -> bool {
-        let mut ended = false;
+    fn write_leases(&self, holder: &mut Holder, leases: impl IntoIterator<Item = Lease>) -> bool {
+        let mut has_released = false;
         for lease in leases {
             match self.fence.write(&lease) {
                 Ok(()) => {
                     holder.written(lease);
-                    ended |= lease.until == Boot(0);
+                    has_released |= lease.until == Boot(0);
                 }
                 Err(error) => {
                     tracing::error!(vip = %lease.vip, %error, "failed to write the VIP lease to the kernel");
                 }
             }
         }
-        ended
+        has_released
     }
 
     /// Runs a pre-vote round if one is due.
@@ -309,24 +335,27 @@ impl Inner {
         if self.lead().is_some() || !membership.voter_ids().any(|id| id == node) {
             return;
         }
-        let free = self.voter.lock().await.until();
-        let Some(round) = self.election().canvass(node, free, random(), now) else { return };
+
+        let withheld_until = self.voter.lock().await.until();
+        let Some(round) = self.election().canvass(node, withheld_until, random(), now) else {
+            return;
+        };
         let voters = Voters::new(membership.get_joint_config().clone());
         if self.election().willing(node, round, &voters) {
             self.campaign(None).await;
             return;
         }
+
         let last = self.last_log_id().await;
         for peer in voters.all().into_iter().filter(|peer| *peer != node) {
             let Some(client) = self.links.peer(peer) else { continue };
-            let (inner, voters) = (Arc::clone(self), voters.clone());
+            let inner = Arc::clone(self);
+            let voters = voters.clone();
             self.spawn(async move {
-                let (lane, within) = (inner.links.urgent(), inner.settings.timing.lease);
-                let request = Request::Canvass { last };
-                let answer = inner.links.call(&client, lane, &request, within).await;
-                let enough = matches!(answer, Ok(Response::Canvassed(true)))
+                let answer = inner.links.call_urgent(&client, &Request::Canvass { last }).await;
+                let has_majority = matches!(answer, Ok(Response::Canvassed(true)))
                     && inner.election().willing(peer, round, &voters);
-                if enough {
+                if has_majority {
                     inner.campaign(None).await;
                 }
             });
@@ -339,13 +368,13 @@ impl Inner {
         let now = self.clock.now();
         let (id, commands, nudge) = {
             let mut lead = self.lead();
-            let tenure = lead.as_mut().filter(|tenure| applied.tenure == Some(tenure.id()));
-            let Some(tenure) = tenure else { return };
+            let Some(tenure) = established(&mut lead, &applied) else { return };
             tenure.tick(now);
             let commands = tenure.plan(&applied.cluster, now);
             self.propose_readiness(tenure, &applied, now);
             (tenure.id(), commands, tenure.to_nudge(&applied.cluster, now))
         };
+
         for command in commands {
             if let Command::Assign { vip, to, .. } = &command
                 && let Some(host) = applied.cluster.hosts.get(to)
@@ -355,6 +384,7 @@ impl Inner {
             let inner = Arc::clone(self);
             self.spawn(async move { inner.propose(id, command).await });
         }
+
         for node in nudge {
             if node == self.store.node() {
                 self.ask.notify_one();
@@ -363,8 +393,7 @@ impl Inner {
             let Some(client) = self.links.peer(node) else { continue };
             let inner = Arc::clone(self);
             self.spawn(async move {
-                let (lane, within) = (inner.links.urgent(), inner.settings.timing.lease);
-                let _ = inner.links.call(&client, lane, &Request::Nudge, within).await;
+                let _ = inner.links.call_urgent(&client, &Request::Nudge).await;
             });
         }
     }
@@ -388,9 +417,9 @@ impl Inner {
         let cluster = Arc::clone(&self.applied.borrow().cluster);
         for (node, member) in membership.nodes() {
             let agreed = cluster.hosts.get(node).map(|host| &host.addresses);
-            self.links.note(*node, agreed.unwrap_or(&member.addresses));
+            self.links.set_addresses(*node, agreed.unwrap_or(&member.addresses));
         }
-        self.links.keep(|node| membership.get_node(&node).is_some());
+        self.links.retain(|node| membership.get_node(&node).is_some());
     }
 
     /// This host's member record.
@@ -399,12 +428,15 @@ impl Inner {
         let listens = [settings.listen];
         let addresses =
             if settings.addresses.is_empty() { &listens[..] } else { &settings.addresses };
+        let vips = self.configured_vips().into_keys();
+        let vips = if settings.witness { BTreeSet::new() } else { vips.collect() };
+
         Host {
             name: settings.name.clone(),
             addresses: addresses.to_vec(),
             weight: settings.weight,
             drained: false,
-            vips: Some(self.configured_vips().into_keys().filter(|_| !settings.witness).collect()),
+            vips: Some(vips),
             witness: settings.witness,
         }
     }

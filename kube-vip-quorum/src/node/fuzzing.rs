@@ -19,35 +19,32 @@ const STEP: Duration = Duration::from_millis(20);
 /// Feeds one JSON request or response per line to a leader that applies its proposals immediately.
 pub fn question(bytes: &[u8]) {
     let id = LeaderTerm { term: 1, leader: LEADER };
-    let (timing, mut now) = (Timing::default(), Boot(0).plus(STEP));
+    let timing = Timing::default();
+    let mut now = Boot(0).plus(STEP);
     let voters = Voters::new([BTreeSet::from([LEADER])]);
-    let claim = LeadershipOrigin::Elected { after: None };
-    let mut tenure = LeaderState::new(id, timing, voters, claim, now);
-    let (mut cluster, mut aggregator) = (Cluster::default(), HealthAggregator::new(id));
+    let origin = LeadershipOrigin::Elected { after: None };
+    let mut tenure = LeaderState::new(id, timing, voters, origin, now);
+    let mut cluster = Cluster::default();
+    let mut aggregator = HealthAggregator::new(id);
+
     for line in bytes.split(|byte| *byte == b'\n') {
         now = now.plus(STEP);
         tenure.ledger().sending(now);
         tenure.ledger().acknowledged(LEADER, now);
+
         if let Ok(Response::Answer(reply)) = serde_json::from_slice(line) {
             let leases = Holder::new(LEADER).answered(now, &reply.answer, &cluster, now);
             assert!(leases.iter().all(|lease| lease.since <= lease.until));
         }
+
         let Ok(request) = serde_json::from_slice::<Request>(line) else { continue };
         let sent = serde_json::to_vec(&request).expect("a parsed request serializes");
         let heard: Request = serde_json::from_slice(&sent).expect("a serialized request parses");
         assert_eq!(serde_json::to_vec(&heard).ok(), Some(sent));
+
         let command = match request {
-            Request::Ask(RenewRequest { ask, news: report }) => {
-                let answer = tenure.answer(&ask, &cluster, now);
-                let held = answer.granted.iter().map(|granted| granted.held);
-                let own: BTreeSet<_> = cluster.of(ask.node).collect();
-                assert!(held.chain(answer.release).all(|it| own.contains(&(it.vip, it.epoch))));
-                let heard = aggregator.take(ask.node, &report);
-                assert_eq!(
-                    aggregator.take(ask.node, &report),
-                    heard,
-                    "duplicate reports are idempotent"
-                );
+            Request::Ask(request) => {
+                check_renewal(&mut tenure, &mut aggregator, &cluster, &request, now);
                 None
             }
             Request::Join { node, host }
@@ -61,6 +58,7 @@ pub fn question(bytes: &[u8]) {
             }
             _ => None,
         };
+
         let alive = cluster.hosts.keys().copied().filter(|node| tenure.asks(*node, now)).collect();
         let verdicts = aggregator.judge(alive, &cluster.unready);
         aggregator.settled();
@@ -72,4 +70,20 @@ pub fn question(bytes: &[u8]) {
             cluster.apply(&command).expect("the command was planned for this state");
         }
     }
+}
+
+fn check_renewal(
+    tenure: &mut LeaderState,
+    aggregator: &mut HealthAggregator,
+    cluster: &Cluster,
+    RenewRequest { ask, news: report }: &RenewRequest,
+    now: Boot,
+) {
+    let answer = tenure.answer(ask, cluster, now);
+    let held = answer.granted.iter().map(|granted| granted.held);
+    let own: BTreeSet<_> = cluster.of(ask.node).collect();
+    assert!(held.chain(answer.release).all(|held| own.contains(&(held.vip, held.epoch))));
+
+    let heard = aggregator.take(ask.node, report);
+    assert_eq!(aggregator.take(ask.node, report), heard, "duplicate reports are idempotent");
 }

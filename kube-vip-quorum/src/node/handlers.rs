@@ -7,7 +7,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::RaftLogStorage as _;
 
 use super::wire::{RenewRequest, RenewResponse, Request, Response};
-use super::{AdminError, Inner, random};
+use super::{AdminError, Inner, established, random};
 use crate::cluster::{LeaderTerm, NodeId};
 use crate::raft::LogId;
 use crate::transport::{Handler, Hello, Keyring, ResponseFuture};
@@ -53,12 +53,13 @@ impl Inner {
     async fn respond(self: &Arc<Self>, peer: &Hello, request: Request) -> Option<Response> {
         // Until it has joined a cluster, a host serves only join and pre-vote requests.
         let outside = self.store.cluster().is_none();
+
         Some(match request {
             Request::Join { node, host } if node == peer.node => {
                 Response::Joined(self.join(node, host).await)
             }
             Request::Join { .. } => return None,
-            Request::Canvass { last } => Response::Canvassed(self.would_vote(last).await),
+            Request::Canvass { last } => Response::Canvassed(self.grant_pre_vote(last).await),
             _ if outside => return None,
             Request::Append(request) => Response::Append(self.raft.append_entries(request).await),
             Request::Snapshot(request) => {
@@ -87,7 +88,7 @@ impl Inner {
                     "{name} is not a cluster member; run the command on a member"
                 ))))
             }
-            Request::Order(order) => Response::Ordered(self.execute(&order).await),
+            Request::Order(command) => Response::Ordered(self.execute(&command).await),
         })
     }
 
@@ -112,12 +113,12 @@ impl Inner {
         claim: Option<LeaderTerm>,
     ) -> Result<VoteResponse<NodeId>, openraft::error::RaftError<NodeId>> {
         let voter = self.voter.lock().await;
-        let may = voter.may_vote(claim, self.store.follows(), self.clock.now());
-        if let Err(withheld) = may {
+        if let Err(withheld) = voter.may_vote(claim, self.store.follows(), self.clock.now()) {
             tracing::debug!(candidate = %request.vote, "{withheld}");
             let vote = self.store.log().vote().unwrap_or_default();
             return Ok(VoteResponse::new(vote, None, false));
         }
+
         let response = self.raft.vote(request).await?;
         drop(voter);
         if response.vote_granted {
@@ -127,14 +128,14 @@ impl Inner {
     }
 
     /// Handles a pre-vote request from a candidate whose log ends at `last`.
-    async fn would_vote(&self, last: Option<LogId>) -> bool {
+    async fn grant_pre_vote(&self, last: Option<LogId>) -> bool {
         let now = self.clock.now();
-        let may = self.voter.lock().await.may_vote(None, self.store.follows(), now).is_ok();
-        let would = may && self.lead().is_none() && last >= self.last_log_id().await;
-        if would {
+        let may_vote = self.voter.lock().await.may_vote(None, self.store.follows(), now).is_ok();
+        let is_granted = may_vote && self.lead().is_none() && last >= self.last_log_id().await;
+        if is_granted {
             self.election().encouraged(random(), now);
         }
-        would
+        is_granted
     }
 
     /// Starts an election, unless this host's vote is withheld.
@@ -142,14 +143,15 @@ impl Inner {
         let mut voter = self.voter.lock().await;
         let follows = self.store.follows();
         let now = self.clock.now();
-        let may = voter.may_vote(claim, follows, now).is_ok();
-        if !may || self.lead().is_some() || !self.is_voter() {
+        let may_vote = voter.may_vote(claim, follows, now).is_ok();
+        if !may_vote || self.lead().is_some() || !self.is_voter() {
             return;
         }
         // This host may have just been elected, before the event loop has noticed.
         if !voter.stands(self.store.node(), follows) {
             return;
         }
+
         self.links.set_claim(claim);
         if claim.is_some() {
             *self.named.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(now);
@@ -165,7 +167,7 @@ impl Inner {
         let applied = self.applied.borrow().clone();
         let reply = {
             let mut lead = self.lead();
-            let tenure = lead.as_mut().filter(|tenure| applied.tenure == Some(tenure.id()))?;
+            let tenure = established(&mut lead, &applied)?;
             let now = self.clock.now();
             let answer = tenure.answer(ask, &applied.cluster, now);
             let heard = self.aggregator(tenure.id()).take(ask.node, report);
@@ -173,6 +175,7 @@ impl Inner {
             let seed = self.settings.protection.keyring().map(Keyring::seed);
             RenewResponse { answer, heard, agreed, seed }
         };
+
         if ask.applied < applied.index {
             self.trigger_raft_heartbeat();
         }

@@ -38,7 +38,7 @@ pub(super) struct Links {
     clients: Mutex<Clients>,
     /// The leader that transferred leadership to this host.
     claim: Mutex<Option<LeaderTerm>>,
-    number: AtomicU64,
+    next_urgent: AtomicU64,
 }
 
 impl Links {
@@ -50,7 +50,7 @@ impl Links {
             lease: settings.timing.lease,
             clients: Mutex::default(),
             claim: Mutex::default(),
-            number: AtomicU64::new(0),
+            next_urgent: AtomicU64::new(0),
         }
     }
 
@@ -72,7 +72,8 @@ impl Links {
 
     /// Returns a closure that builds the handshake `Hello` from the current state.
     fn greeter(&self) -> impl Fn() -> Hello + Clone + Send + Sync + 'static {
-        let (store, name) = (self.store.clone(), self.name.clone());
+        let store = self.store.clone();
+        let name = self.name.clone();
         let lease = u64::try_from(self.lease.as_nanos()).unwrap_or(u64::MAX);
         move || Hello {
             versions: VERSIONS,
@@ -89,7 +90,7 @@ impl Links {
     }
 
     /// Sets a peer's addresses, replacing its client if they changed.
-    pub(super) fn note(&self, node: NodeId, addresses: &[SocketAddr]) {
+    pub(super) fn set_addresses(&self, node: NodeId, addresses: &[SocketAddr]) {
         let mut clients = self.clients();
         if clients.get(&node).is_some_and(|(known, _)| known == addresses) || addresses.is_empty() {
             return;
@@ -100,7 +101,7 @@ impl Links {
     }
 
     /// Drops the clients for which `is_kept` is false.
-    pub(super) fn keep(&self, is_kept: impl Fn(NodeId) -> bool) {
+    pub(super) fn retain(&self, is_kept: impl Fn(NodeId) -> bool) {
         self.clients().retain(|node, _| is_kept(*node));
     }
 
@@ -110,7 +111,7 @@ impl Links {
 
     /// The lane for the next urgent request.
     pub(super) fn urgent(&self) -> Lane {
-        Lane::Urgent(self.number.fetch_add(1, Ordering::Relaxed))
+        Lane::Urgent(self.next_urgent.fetch_add(1, Ordering::Relaxed))
     }
 
     pub(super) async fn call(
@@ -126,6 +127,15 @@ impl Links {
             tracing::warn!(%error, "failed to parse a peer response");
             CallError::Broken
         })
+    }
+
+    /// Calls on an urgent lane, and waits for at most a lease.
+    pub(super) async fn call_urgent(
+        &self,
+        client: &Client,
+        request: &Request,
+    ) -> Result<Response, CallError> {
+        self.call(client, self.urgent(), request, self.lease).await
     }
 
     fn clients(&self) -> MutexGuard<'_, Clients> {
@@ -147,11 +157,12 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = RaftClient;
 
     async fn new_client(&mut self, node: NodeId, member: &Member) -> RaftClient {
+        let Self(links) = self;
         // Keep an existing client: its addresses may be newer than those the host joined with.
-        if self.0.peer(node).is_none() {
-            self.0.note(node, &member.addresses);
+        if links.peer(node).is_none() {
+            links.set_addresses(node, &member.addresses);
         }
-        RaftClient { links: Arc::clone(&self.0), node }
+        RaftClient { links: Arc::clone(links), node }
     }
 }
 
@@ -168,12 +179,12 @@ impl RaftClient {
             let error = AnyError::error("unknown peer address");
             return Err(RPCError::Unreachable(Unreachable::from(error)));
         };
-        self.links.call(&client, lane, request, option.hard_ttl()).await.map_err(
-            |error| match error {
-                CallError::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
-                _ => RPCError::Network(NetworkError::new(&error)),
-            },
-        )
+
+        let result = self.links.call(&client, lane, request, option.hard_ttl()).await;
+        result.map_err(|error| match error {
+            CallError::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+            _ => RPCError::Network(NetworkError::new(&error)),
+        })
     }
 
     #[expect(clippy::result_large_err, reason = "openraft's own error")]

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::admin::{AdminCommand, AdminError, not_leading};
 use super::wire::{JoinResponse, Request, Response};
-use super::{Bootstrap, Inner, Peer, REPLICATION_TIMEOUT};
-use crate::cluster::{Command, Host, NodeId};
-use crate::grant::Voters;
+use super::{Bootstrap, Inner, Peer, REPLICATION_TIMEOUT, established};
+use crate::cluster::{Cluster, Command, Host, NodeId};
+use crate::grant::{LeaderState, Voters};
 use crate::raft::Member;
 use crate::time::lengthened;
 use crate::transport::{CallError, Client, ClusterId, Lane};
@@ -37,25 +37,25 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Joins or bootstraps a cluster, then keeps this host's member record up to date.
 pub(super) async fn run(inner: Arc<Inner>) {
     let mut peers = Vec::new();
-    let mut configured = Vec::new();
+    let mut clients = Vec::new();
     let started = Instant::now();
-    let mut looked = started;
+    let mut last_merge_check = started;
     let mut starting = true;
+
     while !inner.failed.load(Ordering::Relaxed) {
-        let now = inner.configured();
-        if peers != now {
-            peers = now;
-            let client =
-                |peer: &Peer| (peer.name.clone(), inner.links.unidentified_client(&peer.addresses));
-            configured = peers.iter().map(client).collect();
+        let configured = inner.configured();
+        if peers != configured {
+            peers = configured;
+            clients = inner.named_clients(&peers);
         }
+
         if inner.is_active_voter().await {
             inner.refused.store(false, Ordering::Relaxed);
             inner.set_error(None);
             inner.reconcile().await;
-            if looked.elapsed() >= MERGE_CHECK_INTERVAL {
+            if last_merge_check.elapsed() >= MERGE_CHECK_INTERVAL {
                 inner.merge_if_split().await;
-                looked = Instant::now();
+                last_merge_check = Instant::now();
             }
         } else {
             if starting && started.elapsed() >= STARTUP_GRACE {
@@ -64,86 +64,111 @@ pub(super) async fn run(inner: Arc<Inner>) {
                     tracing::warn!("{reason}");
                 }
             }
-            inner.join_or_bootstrap(&configured, started).await;
+            inner.join_or_bootstrap(&clients, started).await;
         }
         sleep(JOIN_INTERVAL).await;
     }
 }
 
+/// What the configured peers have answered to a round of join requests.
+#[derive(Default)]
+struct JoinRound {
+    /// A cluster that some peer belongs to.
+    cluster: Option<ClusterId>,
+    /// The number of peers that have answered.
+    reached: usize,
+    problems: Vec<String>,
+}
+
 impl Inner {
+    fn named_clients(&self, peers: &[Peer]) -> Vec<(String, Client)> {
+        peers
+            .iter()
+            .map(|peer| (peer.name.clone(), self.links.unidentified_client(&peer.addresses)))
+            .collect()
+    }
+
     /// Whether this host is the leader, or a voter with a recent heartbeat. The membership alone is not enough: a
     /// host removed while offline never receives that log entry.
     async fn is_active_voter(&self) -> bool {
         if self.lead().is_some() {
             return true;
         }
-        let free = self.voter.lock().await.until();
-        let heard = self.clock.now() < free.plus(LEADER_TIMEOUT);
+        let withheld_until = self.voter.lock().await.until();
+        let heard = self.clock.now() < withheld_until.plus(LEADER_TIMEOUT);
         heard && self.is_voter() && self.store.follows().is_some()
     }
 
     /// Sends join requests to all peers. Bootstraps a cluster if that is allowed and no peer belongs to one.
-    async fn join_or_bootstrap(
-        self: &Arc<Self>,
-        configured: &[(String, Client)],
-        started: Instant,
-    ) {
-        let request = Request::Join { node: self.store.node(), host: self.description() };
-        let mut known = None;
-        let mut reached = 0;
-        let mut problems = Vec::new();
-        for (name, client) in configured {
-            match self.links.call(client, Lane::Bulk, &request, RPC_TIMEOUT).await {
-                Ok(Response::Joined(JoinResponse::Welcome { cluster })) => {
-                    reached += 1;
-                    self.refused.store(false, Ordering::Relaxed);
-                    known = Some(cluster);
-                    self.enter(cluster);
-                }
-                Ok(Response::Joined(JoinResponse::Elsewhere { cluster })) => {
-                    reached += 1;
-                    known = known.or(cluster);
-                }
-                Ok(Response::Joined(JoinResponse::Refused(why))) => {
-                    reached += 1;
-                    self.refused.store(true, Ordering::Relaxed);
-                    known = known.or(client.met().and_then(|hello| hello.cluster));
-                    problems.push(format!("{name}: {why}"));
-                }
-                Ok(_) | Err(CallError::Broken | CallError::Timeout(_) | CallError::TooLong(_)) => {}
-                Err(error @ CallError::Unreachable { .. }) => {
-                    // An incompatible peer may still belong to a cluster.
-                    known = known.or(client.met().and_then(|hello| hello.cluster));
-                    problems.push(format!("{name}: {error}"));
-                }
-            }
-        }
-        let waited = started.elapsed() >= self.settings.bootstrap_wait;
-        let all = reached == configured.len();
-        let may_begin = match self.bootstrap() {
+    async fn join_or_bootstrap(self: &Arc<Self>, clients: &[(String, Client)], started: Instant) {
+        let round = self.request_to_join(clients).await;
+
+        let has_waited = started.elapsed() >= self.settings.bootstrap_wait;
+        let has_reached_all = round.reached == clients.len();
+        let may_bootstrap = match self.bootstrap() {
             Bootstrap::Never => false,
-            Bootstrap::AllAgree => all,
-            Bootstrap::Told => all || waited,
+            Bootstrap::AllAgree => has_reached_all,
+            Bootstrap::Told => has_reached_all || has_waited,
         };
-        if self.store.cluster().is_none() && known.is_none() && may_begin {
-            for _ in 0..if all && reached > 0 { 1 } else { BOOTSTRAP_PROBES } {
-                if let Some(owner) = self.settings.lookout.look().await {
-                    self.set_error(Some(format!(
-                        "not bootstrapping a cluster, because a VIP may already have an \
-                         owner: {owner}"
-                    )));
-                    return;
-                }
-            }
-            self.begin().await;
-        } else if waited {
-            let reason = self.join_error(known, &problems);
+
+        if self.store.cluster().is_none() && round.cluster.is_none() && may_bootstrap {
+            let probes = if has_reached_all && round.reached > 0 { 1 } else { BOOTSTRAP_PROBES };
+            self.bootstrap_unless_owned(probes).await;
+        } else if has_waited {
+            let reason = self.join_error(round.cluster, &round.problems);
             if started.elapsed() >= STARTUP_GRACE {
                 self.set_error(Some(reason));
             } else if self.publish_error(Some(reason.clone())) {
                 tracing::info!("{reason}");
             }
         }
+    }
+
+    async fn request_to_join(&self, clients: &[(String, Client)]) -> JoinRound {
+        let request = Request::Join { node: self.store.node(), host: self.description() };
+
+        let mut round = JoinRound::default();
+        for (name, client) in clients {
+            match self.links.call(client, Lane::Bulk, &request, RPC_TIMEOUT).await {
+                Ok(Response::Joined(JoinResponse::Welcome { cluster })) => {
+                    round.reached += 1;
+                    self.refused.store(false, Ordering::Relaxed);
+                    round.cluster = Some(cluster);
+                    self.enter(cluster);
+                }
+                Ok(Response::Joined(JoinResponse::Elsewhere { cluster })) => {
+                    round.reached += 1;
+                    round.cluster = round.cluster.or(cluster);
+                }
+                Ok(Response::Joined(JoinResponse::Refused(why))) => {
+                    round.reached += 1;
+                    self.refused.store(true, Ordering::Relaxed);
+                    round.cluster = round.cluster.or(client.met().and_then(|hello| hello.cluster));
+                    round.problems.push(format!("{name}: {why}"));
+                }
+                Ok(_) | Err(CallError::Broken | CallError::Timeout(_) | CallError::TooLong(_)) => {}
+                Err(error @ CallError::Unreachable { .. }) => {
+                    // An incompatible peer may still belong to a cluster.
+                    round.cluster = round.cluster.or(client.met().and_then(|hello| hello.cluster));
+                    round.problems.push(format!("{name}: {error}"));
+                }
+            }
+        }
+        round
+    }
+
+    /// Bootstraps a cluster if none of the probes finds an owner of a VIP.
+    async fn bootstrap_unless_owned(&self, probes: usize) {
+        for _ in 0..probes {
+            if let Some(owner) = self.settings.lookout.look().await {
+                self.set_error(Some(format!(
+                    "not bootstrapping a cluster, because a VIP may already have an \
+                     owner: {owner}"
+                )));
+                return;
+            }
+        }
+        self.create_cluster().await;
     }
 
     fn join_error(&self, known: Option<ClusterId>, problems: &[String]) -> String {
@@ -159,6 +184,7 @@ impl Inner {
                  `startAsLeader: true` on exactly one host)"
             }
         };
+
         if problems.is_empty() {
             state.to_owned()
         } else {
@@ -175,13 +201,14 @@ impl Inner {
         }
     }
 
-    async fn begin(&self) {
+    async fn create_cluster(&self) {
         let host = self.description();
         let member = Member { name: host.name, addresses: host.addresses };
         self.enter(ClusterId(super::random()));
         if self.store.cluster().is_none() {
             return;
         }
+
         tracing::info!("no existing cluster found; bootstrapping a new one");
         let members = BTreeMap::from([(self.store.node(), member)]);
         if let Err(error) = self.raft.initialize(members).await {
@@ -194,33 +221,16 @@ impl Inner {
         let applied = self.applied.borrow().clone();
         let elsewhere = JoinResponse::Elsewhere { cluster: self.store.cluster() };
         let Some(cluster) = self.store.cluster() else { return elsewhere };
-        let refused = {
-            let lead = self.lead();
-            let leads = lead.as_ref().filter(|tenure| applied.tenure == Some(tenure.id()));
-            let Some(tenure) = leads else { return elsewhere };
-            let configured = self.configured().iter().any(|peer| peer.name == host.name);
-            let named = applied.cluster.named(&host.name).map(|(other, _)| other);
-            let admitted = applied.cluster.admission.get(&host.name).copied();
-            if !admitted.unwrap_or(configured || named.is_some()) {
-                Some(format!(
-                    "{:?} is not allowed to join this cluster; add it to `remotePeers`, or \
-                     run `kube-vip peers add {}`",
-                    host.name, host.name
-                ))
-            } else {
-                let twin = named.filter(|other| *other != node);
-                let twin = twin.filter(|other| {
-                    *other == self.store.node() || tenure.alive(*other, self.clock.now())
-                });
-                twin.map(|_| {
-                    let name = &host.name;
-                    format!("another member already has the id {name:?}; give each host its own id")
-                })
-            }
+
+        let refusal = {
+            let mut lead = self.lead();
+            let Some(tenure) = established(&mut lead, &applied) else { return elsewhere };
+            self.join_refusal(tenure, &applied.cluster, node, &host.name)
         };
-        if let Some(why) = refused {
+        if let Some(why) = refusal {
             return JoinResponse::Refused(why);
         }
+
         let inner = Arc::clone(self);
         self.spawn(async move {
             let name = host.name.clone();
@@ -231,6 +241,35 @@ impl Inner {
         JoinResponse::Welcome { cluster }
     }
 
+    /// Why a host may not join under this name.
+    fn join_refusal(
+        &self,
+        tenure: &LeaderState,
+        cluster: &Cluster,
+        node: NodeId,
+        name: &str,
+    ) -> Option<String> {
+        let is_configured = self.configured().iter().any(|peer| peer.name == name);
+        let namesake = cluster.named(name).map(|(other, _)| other);
+        let admission = cluster.admission.get(name).copied();
+        if !admission.unwrap_or(is_configured || namesake.is_some()) {
+            return Some(format!(
+                "{name:?} is not allowed to join this cluster; add it to `remotePeers`, or \
+                 run `kube-vip peers add {name}`"
+            ));
+        }
+
+        if let Some(other) = namesake
+            && other != node
+            && (other == self.store.node() || tenure.alive(other, self.clock.now()))
+        {
+            return Some(format!(
+                "another member already has the id {name:?}; give each host its own id"
+            ));
+        }
+        None
+    }
+
     /// Adds a host as a learner, then promotes it to voter, replacing any older member with the same name.
     async fn admit(self: &Arc<Self>, node: NodeId, host: Host) -> Result<(), AdminError> {
         // Only one membership change runs at a time; the host will retry.
@@ -238,23 +277,27 @@ impl Inner {
         if self.voters().contains(node) {
             return Ok(());
         }
-        let unconfirmed = |error: String| AdminError::Unconfirmed(error);
+
         let member = Member { name: host.name.clone(), addresses: host.addresses.clone() };
-        self.links.note(node, &host.addresses);
+        self.links.set_addresses(node, &host.addresses);
         let name = host.name.clone();
         let added = self.raft.add_learner(node, member, false).await;
-        added.map_err(|error| unconfirmed(error.to_string()))?;
+        added.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
+
         let cluster = Arc::clone(&self.applied.borrow().cluster);
         let replaced = cluster.named(&name).map(|(other, _)| other);
         self.write(Command::Host { node, host }).await?;
+
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while !self.has_caught_up(node) {
             if Instant::now() > deadline || self.lead().is_none() {
-                return Err(unconfirmed(format!("{name} failed to catch up with the Raft log")));
+                let why = format!("{name} failed to catch up with the Raft log");
+                return Err(AdminError::Unconfirmed(why));
             }
             sleep(Duration::from_millis(10)).await;
         }
-        let kept = self.voters().all().into_iter().filter(|it| Some(*it) != replaced);
+
+        let kept = self.voters().all().into_iter().filter(|voter| Some(*voter) != replaced);
         self.change_voters(kept.chain([node]).collect()).await
     }
 
@@ -274,14 +317,14 @@ impl Inner {
     async fn change_voters(&self, next: BTreeSet<NodeId>) -> Result<(), AdminError> {
         let new = Voters::new([next.clone()]);
         let both = self.voters().and(&new);
-        self.set_ledger(both)?;
+        self.set_ledger_voters(both)?;
         let changed =
             self.raft.change_membership(ChangeMembers::ReplaceAllVoters(next), false).await;
         changed.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
-        self.set_ledger(new)
+        self.set_ledger_voters(new)
     }
 
-    fn set_ledger(&self, voters: Voters) -> Result<(), AdminError> {
+    fn set_ledger_voters(&self, voters: Voters) -> Result<(), AdminError> {
         let mut lead = self.lead();
         let tenure = lead.as_mut().ok_or_else(not_leading)?;
         tenure.ledger().set_voters(voters);
@@ -299,6 +342,7 @@ impl Inner {
             }
             return self.change_voters(rest).await;
         }
+
         let removal = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
         let removed = self.raft.change_membership(removal, false).await;
         removed.map(drop).map_err(|error| AdminError::Unconfirmed(error.to_string()))
@@ -307,10 +351,12 @@ impl Inner {
     /// Periodically reconciles this host's member record and, on the leader, the VIP list and the voters.
     async fn reconcile(self: &Arc<Self>) {
         self.shorten_lease();
+
         let applied = self.applied.borrow().clone();
         let node = self.store.node();
-        let tenure = self.lead().as_ref().map(crate::grant::LeaderState::id);
+        let tenure = self.lead().as_ref().map(LeaderState::id);
         let leads = tenure.is_some() && applied.tenure == tenure;
+
         let own = self.description();
         match applied.cluster.hosts.get(&node) {
             None if leads => {
@@ -318,15 +364,19 @@ impl Inner {
             }
             Some(known) if (Host { drained: false, ..known.clone() }) == own => {}
             // The record is outdated, or missing because this host lost leadership right after the bootstrap.
-            _ => drop(self.order(AdminCommand::Describe { node, host: own }).await),
+            _ => {
+                let _ = self.submit(AdminCommand::Describe { node, host: own }).await;
+            }
         }
         if !leads {
             return;
         }
+
         let vips = self.wanted_vips(&applied.cluster);
         if applied.cluster.vips != vips {
             let _ = self.write(Command::Vips(vips)).await;
         }
+
         // Complete a membership change that an earlier leader left unfinished.
         let voters = self.voters();
         if let ([_, .., last], Ok(_changing)) = (voters.sets(), self.membership.try_lock()) {
@@ -352,26 +402,34 @@ impl Inner {
         self.leaving.store(true, Ordering::Relaxed);
         self.holder().set_eligible(false);
         self.ask.notify_one();
-        let emptied = async {
-            loop {
-                let holds = self.holder().holding(self.clock.now()).next().is_some();
-                if !holds && self.applied.borrow().cluster.of(self.store.node()).next().is_none() {
-                    return;
-                }
-                sleep(Duration::from_millis(2)).await;
-            }
-        };
-        let alone = self.voters().all().len() < 2;
-        if alone || timeout(HANDOVER_TIMEOUT, emptied).await.is_err() {
+
+        let is_alone = self.voters().all().len() < 2;
+        if is_alone || timeout(HANDOVER_TIMEOUT, self.wait_until_released()).await.is_err() {
             tracing::warn!("shutting down without a handover: no other host took over the VIPs");
         }
-        if alone || self.lead().is_none() {
-            return;
+
+        if !is_alone && self.lead().is_some() {
+            self.transfer_leadership().await;
         }
+    }
+
+    /// Waits until this host neither holds nor is assigned any VIP.
+    async fn wait_until_released(&self) {
+        loop {
+            let holds = self.holder().holding(self.clock.now()).next().is_some();
+            if !holds && self.applied.borrow().cluster.of(self.store.node()).next().is_none() {
+                return;
+            }
+            sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    async fn transfer_leadership(&self) {
         // openraft followers also reject votes for a while after the last message. Pause its heartbeats until then;
         // grants continue.
         self.quiet.store(true, Ordering::Relaxed);
         sleep(REPLICATION_TIMEOUT + Duration::from_millis(10)).await;
+
         let id = self.lead().as_mut().map(|tenure| {
             tenure.close();
             tenure.id()
@@ -381,6 +439,7 @@ impl Inner {
             let request = Request::Successor { tenure: id };
             let _ = self.links.call(&client, self.links.urgent(), &request, RPC_TIMEOUT).await;
         }
+
         let followed = async {
             while self.store.follows() == Some(id) {
                 sleep(Duration::from_millis(2)).await;

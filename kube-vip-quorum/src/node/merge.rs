@@ -21,6 +21,7 @@ impl Inner {
         if self.voters().all() != BTreeSet::from([self.store.node()]) {
             return;
         }
+
         for peer in self.configured() {
             if self.is_elsewhere(&peer).await
                 && let Some(owner) = self.settings.lookout.look().await

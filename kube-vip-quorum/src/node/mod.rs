@@ -101,7 +101,7 @@ impl AdminClient {
     ///
     /// There is no leader, it refused, or it did not confirm.
     pub async fn give(&self, order: AdminCommand) -> Result<(), AdminError> {
-        self.0.order(order).await
+        self.0.submit(order).await
     }
 }
 
@@ -168,15 +168,18 @@ impl Node {
     ) -> Result<Self, StartError> {
         settings.check()?;
         let store = Store::open(&settings.directory, &settings.name)?;
+
         let timing = settings.timing;
-        let earlier = store.lease();
-        if timing.lease > earlier {
+        let earlier_lease = store.lease();
+        if timing.lease > earlier_lease {
             store.set_lease(timing.lease)?;
         }
+
         let started = clock.now();
-        let voter = Voter::new(&timing, earlier, started);
+        let voter = Voter::new(&timing, earlier_lease, started);
         let links = Arc::new(Links::new(&settings, store.clone()));
         let raft = start_raft(&store, Network(Arc::clone(&links))).await?;
+
         let inner = Arc::new(Inner {
             voter: tokio::sync::Mutex::new(voter),
             election: Mutex::new(Election::new(&timing)),
@@ -211,17 +214,9 @@ impl Node {
             links,
             started,
         });
-        let (listen, protection) = (inner.settings.listen, inner.settings.protection.clone());
-        let server = Server::listen(listen, protection, Limits::default(), Arc::clone(&inner));
-        let server = server.await.map_err(|cause| StartError::Listen { address: listen, cause });
-        let server = match server {
-            Ok(server) => server,
-            Err(error) => {
-                let _ = inner.raft.shutdown().await;
-                inner.store.close();
-                return Err(error);
-            }
-        };
+
+        let server = listen(&inner).await?;
+
         let mut tasks = JoinSet::new();
         tasks.spawn(event_loop::run(Arc::clone(&inner)));
         tasks.spawn(membership::run(Arc::clone(&inner)));
@@ -286,7 +281,7 @@ impl Node {
     ///
     /// There is no leader, it refused, or it did not confirm.
     pub async fn order(&self, order: AdminCommand) -> Result<(), AdminError> {
-        self.inner.order(order).await
+        self.inner.submit(order).await
     }
 
     /// Returns a handle for admin commands that does not keep the node running.
@@ -310,11 +305,13 @@ impl Node {
         self.ended = true;
         self.tasks.abort_all();
         while self.tasks.join_next().await.is_some() {}
+
         self.server.close().await;
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::warn!(%error, "failed to shut down Raft");
         }
         self.inner.tasks().abort_all();
+
         // Closing the store may block on disk I/O.
         let store = self.inner.store.clone();
         let _ = tokio::task::spawn_blocking(move || store.close()).await;
@@ -330,6 +327,20 @@ impl Drop for Node {
             self.inner.tasks().abort_all();
             let raft = self.inner.raft.clone();
             runtime.spawn(async move { raft.shutdown().await });
+        }
+    }
+}
+
+/// Listens for peers. If that fails, stops Raft and closes the store.
+async fn listen(inner: &Arc<Inner>) -> Result<Server, StartError> {
+    let address = inner.settings.listen;
+    let protection = inner.settings.protection.clone();
+    match Server::listen(address, protection, Limits::default(), Arc::clone(inner)).await {
+        Ok(server) => Ok(server),
+        Err(cause) => {
+            let _ = inner.raft.shutdown().await;
+            inner.store.close();
+            Err(StartError::Listen { address, cause })
         }
     }
 }
@@ -353,6 +364,7 @@ async fn start_raft(store: &Store, network: Network) -> Result<Raft<Types>, Star
         snapshot_max_chunk_size: 256 << 10,
         ..openraft::Config::default()
     };
+
     let config = config.validate().map_err(|error| StartError::Raft(error.to_string()))?;
     let raft = Raft::new(store.node(), Arc::new(config), network, store.log(), store.machine());
     raft.await.map_err(|error| StartError::Raft(error.to_string()))
@@ -389,6 +401,14 @@ impl Inner {
     fn election(&self) -> MutexGuard<'_, Election> {
         self.election.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// The leader state, once an entry of its term has been applied. Until then, `applied` may lack committed entries.
+fn established<'a>(
+    lead: &'a mut Option<LeaderState>,
+    applied: &Applied,
+) -> Option<&'a mut LeaderState> {
+    lead.as_mut().filter(|tenure| applied.tenure == Some(tenure.id()))
 }
 
 /// A random number, or 0 if `getrandom` fails.

@@ -22,11 +22,8 @@ struct Hosts {
 impl Directory for Hosts {
     fn hosts(&self) -> BTreeMap<NodeId, String> {
         let applied = self.applied.borrow();
-        let others = applied
-            .cluster
-            .hosts
-            .iter()
-            .filter(|(node, host)| **node != self.node && !host.witness);
+        let members = applied.cluster.hosts.iter();
+        let others = members.filter(|(node, host)| **node != self.node && !host.witness);
         others.map(|(node, host)| (*node, host.name.clone())).collect()
     }
 

@@ -99,6 +99,7 @@ impl Settings {
     /// Validates the timing and the peer list, without I/O.
     pub fn check(&self) -> Result<(), SettingsError> {
         self.timing.checked()?;
+
         let mut names = BTreeSet::from([&self.name]);
         for peer in &self.peers {
             if !names.insert(&peer.name) {

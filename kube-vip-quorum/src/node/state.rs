@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 
+use openraft::Membership;
+
 use super::Inner;
-use crate::cluster::{Cluster, NodeId, Vip};
+use crate::cluster::{Cluster, LeaderTerm, NodeId, Vip};
+use crate::raft::Member;
 use crate::transport::{ClusterId, Keyring};
 
 /// A host's Raft role.
@@ -81,59 +84,23 @@ impl Inner {
         let applied = self.applied.borrow().clone();
         let membership = metrics.membership_config.membership();
         let node = self.store.node();
-        let name = |id: &NodeId| {
-            let host = applied.cluster.hosts.get(id).map(|host| host.name.clone());
-            host.or_else(|| membership.get_node(id).map(|member| member.name.clone()))
-        };
         let leader = self.store.follows();
-        let is_voter = |id| membership.voter_ids().any(|it| it == id);
-        let part = |id: NodeId| match leader {
-            Some(leader) if leader.leader == id && id != node => Role::Leader,
-            _ if is_voter(id) => Role::Voter,
-            _ if membership.get_node(&id).is_some() => Role::Learner,
-            _ => Role::Outside,
-        };
+
         let leads = self.lead().is_some();
         let failed = self.failed.load(Ordering::Relaxed);
-        let role = match leads {
-            true => Role::Leader,
-            false if failed || self.refused.load(Ordering::Relaxed) => Role::Outside,
-            false => part(node),
+        let role = if leads {
+            Role::Leader
+        } else if failed || self.refused.load(Ordering::Relaxed) {
+            Role::Outside
+        } else {
+            membership_role(membership, node)
         };
-        let mut hosts: Vec<_> = applied
-            .cluster
-            .hosts
-            .iter()
-            .map(|(id, host)| MemberStatus {
-                name: host.name.clone(),
-                addresses: host.addresses.clone(),
-                role: if *id == node { role } else { part(*id) },
-                weight: host.weight,
-                drained: host.drained,
-                witness: host.witness,
-                assigned: applied.cluster.of(*id).map(|(vip, _)| vip).collect(),
-            })
-            .collect();
-        hosts.sort_by(|a, b| a.name.cmp(&b.name));
-        let configured = self.configured();
-        let named = |name: &str| {
-            name == self.settings.name || configured.iter().any(|peer| peer.name == name)
-        };
-        // Compare configured peers with members. A non-member has no reliable list, and reports no mismatch.
-        let unknown = configured.iter().map(|peer| &peer.name);
-        let unknown = unknown.filter(|name| applied.cluster.named(name).is_none());
-        let unnamed = hosts.iter().map(|host| &host.name).filter(|name| !named(name));
-        let strangers: Vec<_> = match role {
-            Role::Outside => Vec::new(),
-            _ => unknown.chain(unnamed).cloned().collect(),
-        };
+
+        let hosts = self.member_statuses(&applied.cluster, membership, leader, role);
+        let strangers = self.strangers(&applied.cluster, &hosts, role);
         let holding = self.holder().holding(now).map(|lease| (lease.vip, lease.epoch)).collect();
-        let own = self.wanted_vips(&applied.cluster);
-        let agreed = &applied.cluster.vips;
-        let differing = own.keys().filter(|vip| !agreed.contains_key(vip));
-        let differing = differing.chain(agreed.keys().filter(|vip| !own.contains_key(vip)));
-        // There is no mismatch before a leader has written its VIP list.
-        let differing = differing.filter(|_| !agreed.is_empty());
+        let differing = self.differing_vips(&applied.cluster);
+
         self.standing.send_if_modified(|status| {
             let next = NodeStatus {
                 role,
@@ -141,27 +108,84 @@ impl Inner {
                 seed: self.settings.protection.keyring().map(Keyring::seed),
                 cluster: self.store.cluster(),
                 term: leader.map_or(0, |leader| leader.term),
-                leader: leader.and_then(|leader| name(&leader.leader)),
+                leader: leader
+                    .and_then(|leader| member_name(&applied.cluster, membership, leader.leader)),
                 holding,
                 hosts,
                 changing: membership.get_joint_config().len() > 1,
-                differing: differing.copied().collect(),
+                differing,
                 strangers,
                 trouble: status.trouble.clone(),
                 failed,
             };
             if status.differing != next.differing && !next.differing.is_empty() {
-                let all: Vec<_> = next.differing.iter().map(ToString::to_string).collect();
-                tracing::warn!(
-                    vips = %all.join(","),
-                    "VIPs not configured on all hosts; the leader's list applies, and a host \
-                     holds only the VIPs in its own configuration"
-                );
+                warn_about_differing(&next.differing);
             }
+
             let changed = *status != next;
             *status = next;
             changed
         });
+    }
+
+    fn member_statuses(
+        &self,
+        cluster: &Cluster,
+        membership: &Membership<NodeId, Member>,
+        leader: Option<LeaderTerm>,
+        own_role: Role,
+    ) -> Vec<MemberStatus> {
+        let mut statuses = Vec::new();
+        for (&node, host) in &cluster.hosts {
+            let role = if node == self.store.node() {
+                own_role
+            } else if leader.is_some_and(|leader| leader.leader == node) {
+                Role::Leader
+            } else {
+                membership_role(membership, node)
+            };
+            statuses.push(MemberStatus {
+                name: host.name.clone(),
+                addresses: host.addresses.clone(),
+                role,
+                weight: host.weight,
+                drained: host.drained,
+                witness: host.witness,
+                assigned: cluster.of(node).map(|(vip, _)| vip).collect(),
+            });
+        }
+
+        statuses.sort_by(|a, b| a.name.cmp(&b.name));
+        statuses
+    }
+
+    /// Compares configured peers with members. A non-member has no reliable list, and reports no mismatch.
+    fn strangers(&self, cluster: &Cluster, members: &[MemberStatus], role: Role) -> Vec<String> {
+        if role == Role::Outside {
+            return Vec::new();
+        }
+
+        let peers = self.configured();
+        let is_configured =
+            |name: &str| name == self.settings.name || peers.iter().any(|peer| peer.name == name);
+        let only_configured =
+            peers.iter().map(|peer| &peer.name).filter(|name| cluster.named(name).is_none());
+        let only_members =
+            members.iter().map(|member| &member.name).filter(|name| !is_configured(name));
+        only_configured.chain(only_members).cloned().collect()
+    }
+
+    fn differing_vips(&self, cluster: &Cluster) -> Vec<IpAddr> {
+        let agreed = &cluster.vips;
+        // There is no mismatch before a leader has written its VIP list.
+        if agreed.is_empty() {
+            return Vec::new();
+        }
+
+        let own = self.wanted_vips(cluster);
+        let only_own = own.keys().filter(|vip| !agreed.contains_key(vip));
+        let only_agreed = agreed.keys().filter(|vip| !own.contains_key(vip));
+        only_own.chain(only_agreed).copied().collect()
     }
 
     /// The VIPs that this host would assign as the leader. A witness takes them from the other members.
@@ -169,8 +193,11 @@ impl Inner {
         if !self.settings.witness {
             return self.configured_vips();
         }
-        let all = || cluster.vips.keys().copied().collect();
-        let vips = cluster.hosts.values().flat_map(|host| host.vips.clone().unwrap_or_else(all));
+
+        let vips = cluster.hosts.values().flat_map(|host| match &host.vips {
+            Some(vips) => vips.clone(),
+            None => cluster.vips.keys().copied().collect(),
+        });
         vips.map(|vip| (vip, cluster.vips.get(&vip).cloned().unwrap_or_default())).collect()
     }
 
@@ -200,4 +227,35 @@ impl Inner {
             changed
         })
     }
+}
+
+/// A host's role, apart from leadership.
+fn membership_role(membership: &Membership<NodeId, Member>, node: NodeId) -> Role {
+    if membership.voter_ids().any(|voter| voter == node) {
+        Role::Voter
+    } else if membership.get_node(&node).is_some() {
+        Role::Learner
+    } else {
+        Role::Outside
+    }
+}
+
+fn member_name(
+    cluster: &Cluster,
+    membership: &Membership<NodeId, Member>,
+    node: NodeId,
+) -> Option<String> {
+    match cluster.hosts.get(&node) {
+        Some(host) => Some(host.name.clone()),
+        None => membership.get_node(&node).map(|member| member.name.clone()),
+    }
+}
+
+fn warn_about_differing(vips: &[IpAddr]) {
+    let all: Vec<_> = vips.iter().map(ToString::to_string).collect();
+    tracing::warn!(
+        vips = %all.join(","),
+        "VIPs not configured on all hosts; the leader's list applies, and a host \
+         holds only the VIPs in its own configuration"
+    );
 }

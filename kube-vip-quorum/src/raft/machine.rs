@@ -101,7 +101,8 @@ fn decode(bytes: &[u8]) -> Result<State, String> {
     struct Versioned {
         version: u32,
     }
-    let Versioned { version } = serde_json::from_slice(bytes).map_err(|it| it.to_string())?;
+
+    let Versioned { version } = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
     if version > VERSION {
         return Err(format!("unsupported version {version}, expected at most {VERSION}"));
     }
@@ -142,6 +143,7 @@ impl RaftStateMachine<Types> for Machine {
                 });
             }
         }
+
         self.notify();
         Ok(results)
     }
@@ -163,6 +165,7 @@ impl RaftStateMachine<Types> for Machine {
         let mut state = decode(&bytes).map_err(failed)?;
         state.last = meta.last_log_id;
         state.membership = meta.last_membership.clone();
+
         let bytes = serde_json::to_vec(&state).map_err(failed)?;
         self.snapshots.save(bytes).await.map_err(failed)?;
         *self.state() = state;

@@ -24,7 +24,7 @@ struct HostReports {
     /// All changes up to this sequence number have been received.
     number: u64,
     newest: u64,
-    sights: BTreeMap<String, CheckResult>,
+    results: BTreeMap<String, CheckResult>,
 }
 
 impl HealthAggregator {
@@ -38,64 +38,78 @@ impl HealthAggregator {
 
     /// Merges a host's report and returns the sequence number to acknowledge.
     pub fn take(&mut self, node: NodeId, report: &HealthReport) -> u64 {
-        let heard = self.hosts.entry(node).or_default();
-        if heard.life != report.life {
-            *heard = HostReports { life: report.life, ..HostReports::default() };
+        let host = self.hosts.entry(node).or_default();
+        if host.life != report.life {
+            *host = HostReports { life: report.life, ..HostReports::default() };
             self.evaluated = None;
         }
-        if heard.newest < report.newest {
-            heard.newest = report.newest;
+        if host.newest < report.newest {
+            host.newest = report.newest;
             self.evaluated = None;
         }
+
         // Reports may be reordered. Skip known changes, and ignore a report after a gap; the host resends it.
-        if report.after <= heard.number {
-            for (number, (backend, result)) in
-                report.changes.range((Excluded(heard.number), Unbounded))
-            {
-                match result {
-                    Some(result) => drop(heard.sights.insert(backend.clone(), *result)),
-                    None => drop(heard.sights.remove(backend)),
-                }
-                heard.number = *number;
-                self.evaluated = None;
-            }
-            // Sequence numbers of removed backends are skipped for a leader that never knew them.
-            if heard.number < report.until {
-                heard.number = report.until;
-                self.evaluated = None;
-            }
+        if report.after > host.number {
+            return host.number;
         }
-        heard.number
+
+        let new_changes = report.changes.range((Excluded(host.number), Unbounded));
+        for (number, (backend, result)) in new_changes {
+            match result {
+                Some(result) => host.results.insert(backend.clone(), *result),
+                None => host.results.remove(backend),
+            };
+            host.number = *number;
+            self.evaluated = None;
+        }
+
+        // Sequence numbers of removed backends are skipped for a leader that never knew them.
+        if host.number < report.until {
+            host.number = report.until;
+            self.evaluated = None;
+        }
+        host.number
     }
 
     /// Computes the changes to `unready` from the reports of the `alive` hosts. The caller must propose them, and
     /// call [`HealthAggregator::settled`] once the proposal is committed or has failed.
     pub fn judge(&mut self, alive: BTreeSet<NodeId>, unready: &BTreeSet<String>) -> Verdicts {
-        if self.proposed
-            || self.evaluated.as_ref().is_some_and(|(hosts, out)| *hosts == alive && out == unready)
-        {
+        let is_evaluated = self.evaluated.as_ref().is_some_and(|(last_alive, last_unready)| {
+            *last_alive == alive && last_unready == unready
+        });
+        if self.proposed || is_evaluated {
             return Verdicts::new();
         }
-        let (reported, silent): (Vec<_>, Vec<_>) = alive
-            .iter()
-            .map(|node| self.hosts.get(node))
-            .partition(|heard| heard.is_some_and(|heard| heard.number == heard.newest));
-        let reported: Vec<_> = reported.into_iter().flatten().collect();
-        let seen_down = reported.iter().flat_map(|heard| &heard.sights);
-        let seen_down = seen_down.filter(|(_, result)| **result == CheckResult::Down);
-        // Only backends that are unready or reported down can change state.
-        let doubtful: BTreeSet<_> = seen_down.map(|(backend, _)| backend).chain(unready).collect();
-        let verdict = |backend: &String| {
-            let mut count = Count { unsure: silent.len(), ..Count::default() };
-            let results = reported.iter().filter_map(|heard| heard.sights.get(backend));
-            results.for_each(|result| count.add(*result));
-            let was = !unready.contains(backend);
-            let is = count.is_ready(was);
-            (is != was).then(|| (backend.clone(), is))
-        };
-        let changes: Verdicts = doubtful.into_iter().filter_map(verdict).collect();
+
+        let changes = self.changes(&alive, unready);
         self.proposed = !changes.is_empty();
-        self.evaluated = (!self.proposed).then(|| (alive, unready.clone()));
+        self.evaluated = if self.proposed { None } else { Some((alive, unready.clone())) };
+        changes
+    }
+
+    fn changes(&self, alive: &BTreeSet<NodeId>, unready: &BTreeSet<String>) -> Verdicts {
+        let known = alive.iter().filter_map(|node| self.hosts.get(node));
+        let up_to_date: Vec<_> = known.filter(|host| host.number == host.newest).collect();
+        let silent = alive.len() - up_to_date.len();
+
+        // Only backends that are unready or reported down can change state.
+        let results = up_to_date.iter().flat_map(|host| &host.results);
+        let down = results.filter(|(_, result)| **result == CheckResult::Down);
+        let doubtful: BTreeSet<_> = down.map(|(backend, _)| backend).chain(unready).collect();
+
+        let mut changes = Verdicts::new();
+        for backend in doubtful {
+            let mut count = Count { unsure: silent, ..Count::default() };
+            for result in up_to_date.iter().filter_map(|host| host.results.get(backend)) {
+                count.add(*result);
+            }
+
+            let was_ready = !unready.contains(backend);
+            let is_ready = count.is_ready(was_ready);
+            if is_ready != was_ready {
+                changes.insert(backend.clone(), is_ready);
+            }
+        }
         changes
     }
 

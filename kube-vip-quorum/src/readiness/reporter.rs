@@ -37,9 +37,11 @@ impl HealthReporter {
         for (backend, (number, result)) in &mut self.seen {
             if result.is_some() && !results.contains_key(backend) {
                 self.newest += 1;
-                (*number, *result) = (self.newest, None);
+                *number = self.newest;
+                *result = None;
             }
         }
+
         for (backend, result) in results {
             if self.seen.get(backend).is_none_or(|(_, last)| *last != Some(*result)) {
                 self.newest += 1;
@@ -52,14 +54,16 @@ impl HealthReporter {
     /// Builds the next report for `leader`.
     pub fn news(&mut self, leader: LeaderTerm) -> HealthReport {
         if leader != self.leader {
-            self.begin(leader);
+            self.start_session(leader);
         }
+
         let after = self.heard;
         let mut changes = BTreeMap::new();
         if after < self.newest {
             let new = self.seen.iter().filter(|(_, (number, _))| *number > after);
             changes.extend(new.map(|(backend, (number, result))| (*number, (backend, *result))));
         }
+
         // `until` also covers the sequence numbers of pruned entries, which need not be sent.
         let rest = changes.keys().nth(MAX_CHANGES).copied();
         let until = rest.map_or(self.newest, |next| next - 1);
@@ -79,12 +83,14 @@ impl HealthReporter {
         if report.life != self.life {
             return;
         }
+
         // The acknowledgement went backwards: a delayed report from an earlier process reset the leader's state. It
         // may now include backends whose removal was already pruned here, so resync in full.
         if number < report.after {
-            self.begin(self.leader);
+            self.start_session(self.leader);
             return;
         }
+
         // Responses may be reordered.
         self.heard = self.heard.max(number);
         let heard = self.heard;
@@ -92,9 +98,10 @@ impl HealthReporter {
     }
 
     /// Starts a new session, so that the leader discards its state for this host and receives all results.
-    fn begin(&mut self, leader: LeaderTerm) {
+    fn start_session(&mut self, leader: LeaderTerm) {
         self.life = self.life.wrapping_add(SESSION_ID_STEP);
-        (self.leader, self.heard) = (leader, 0);
+        self.leader = leader;
+        self.heard = 0;
         self.seen.retain(|_, (_, result)| result.is_some());
     }
 }

@@ -119,13 +119,15 @@ impl Files {
     pub(super) fn read_one(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let Some(bytes) = self.read(name)? else { return Ok(None) };
         let damaged = |damage| StoreError::Damaged { path: self.path(name), damage };
-        let (records, whole) = record::decode(&bytes).map_err(damaged)?;
+        let (records, valid_length) = record::decode(&bytes).map_err(damaged)?;
+
         // The file was replaced atomically, so a partial record means corruption.
         match records[..] {
-            [record] if whole == bytes.len() => Ok(Some(record.to_vec())),
-            _ => {
-                Err(damaged(Corruption { at: whole, what: "expected exactly one complete record" }))
-            }
+            [record] if valid_length == bytes.len() => Ok(Some(record.to_vec())),
+            _ => Err(damaged(Corruption {
+                at: valid_length,
+                what: "expected exactly one complete record",
+            })),
         }
     }
 
@@ -136,6 +138,7 @@ impl Files {
         let mut file = File::create(&fresh).map_err(io("create", &fresh))?;
         file.write_all(bytes).map_err(io("write", &fresh))?;
         file.sync_all().map_err(io("sync", &fresh))?;
+
         fs::rename(&fresh, &path).map_err(io("replace", &path))?;
         let directory = File::open(&self.directory).and_then(|directory| directory.sync_all());
         directory.map_err(io("sync", &self.directory))?;

@@ -13,12 +13,15 @@ pub fn state(bytes: &[u8]) {
     if let Ok((_, whole)) = record::decode(bytes) {
         assert_eq!(record::decode(&bytes[..whole]).map(|(_, whole)| whole), Ok(whole));
     }
+
     let lines = bytes.split(|byte| *byte == b'\n');
-    let lines: Vec<&[u8]> = lines.filter(|line| line.last().is_some_and(|it| *it != 0)).collect();
+    let lines: Vec<&[u8]> =
+        lines.filter(|line| line.last().is_some_and(|byte| *byte != 0)).collect();
     let file: Vec<u8> =
         (0..).zip(&lines).flat_map(|(number, line)| record::encode(number, line)).collect();
     let (payloads, whole) = record::decode(&file).expect("encoded records decode");
     assert_eq!((&payloads, whole), (&lines, file.len()));
+
     if let Ok(state) = State::replay(&payloads, NODE) {
         let shorter = state.payloads(NODE);
         let shorter: Vec<&[u8]> = shorter.iter().map(Vec::as_slice).collect();

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::FORMAT;
 use super::record;
-use super::writer::Writer;
+use super::writer::{Done, Writer};
 use crate::cluster::NodeId;
 use crate::raft::{Entry, LogId, Types, Vote};
 
@@ -40,12 +40,32 @@ enum Record {
 }
 
 /// Contents of a new, empty log file.
-pub(super) fn beginning(node: NodeId) -> Vec<u8> {
+pub(super) fn empty_file(node: NodeId) -> Vec<u8> {
     record::encode(0, &encode(&Record::Begin { format: FORMAT, node }))
 }
 
 fn encode(record: &Record) -> Vec<u8> {
     serde_json::to_vec(record).expect("log records serialize to JSON")
+}
+
+fn decode(bytes: &[u8]) -> Result<Record, String> {
+    serde_json::from_slice(bytes).map_err(|error| error.to_string())
+}
+
+fn check_header(record: &Record, node: NodeId) -> Result<(), String> {
+    let &Record::Begin { format, node: theirs } = record else {
+        return Err("missing header record".to_owned());
+    };
+
+    if format > FORMAT {
+        return Err(format!("unsupported format {format}, expected at most {FORMAT}"));
+    }
+    if theirs != node {
+        return Err(format!(
+            "the log belongs to node {theirs:x}, but the identity file to node {node:x}"
+        ));
+    }
+    Ok(())
 }
 
 /// In-memory log, rebuilt by replaying the file's records.
@@ -58,27 +78,14 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn replay(records: &[&[u8]], node: NodeId) -> Result<Self, String> {
-        let mut state = Self::default();
-        let Some((first, records)) = records.split_first() else {
+        let Some((header, records)) = records.split_first() else {
             return Err("the file is empty".to_owned());
         };
-        let read = |bytes: &[u8]| {
-            serde_json::from_slice::<Record>(bytes).map_err(|error| error.to_string())
-        };
-        match read(first)? {
-            Record::Begin { format, .. } if format > FORMAT => {
-                return Err(format!("unsupported format {format}, expected at most {FORMAT}"));
-            }
-            Record::Begin { node: theirs, .. } if theirs != node => {
-                return Err(format!(
-                    "the log belongs to node {theirs:x}, but the identity file to node {node:x}"
-                ));
-            }
-            Record::Begin { .. } => {}
-            _ => return Err("missing header record".to_owned()),
-        }
+        check_header(&decode(header)?, node)?;
+
+        let mut state = Self::default();
         for record in records {
-            match read(record)? {
+            match decode(record)? {
                 Record::Begin { .. } => return Err("duplicate header record".to_owned()),
                 Record::Vote(vote) => state.vote = Some(vote),
                 Record::Entry(entry) => {
@@ -88,6 +95,7 @@ impl State {
                 Record::Purge(upto) => state.purge(upto),
             }
         }
+
         // A restarted leader has lost the record of its grants. Mark its vote as uncommitted to force a new election.
         if let Some(vote) = &mut state.vote
             && vote.leader_id().node_id == node
@@ -100,10 +108,15 @@ impl State {
     /// Serializes the state as the records of a compacted log file.
     pub(super) fn payloads(&self, node: NodeId) -> Vec<Vec<u8>> {
         let mut payloads = vec![encode(&Record::Begin { format: FORMAT, node })];
-        payloads.extend(self.vote.map(|vote| encode(&Record::Vote(vote))));
-        payloads.extend(self.purged.map(|upto| encode(&Record::Purge(upto))));
-        let entries = self.entries.values();
-        payloads.extend(entries.map(|entry| encode(&Record::Entry(entry.clone()))));
+        if let Some(vote) = self.vote {
+            payloads.push(encode(&Record::Vote(vote)));
+        }
+        if let Some(upto) = self.purged {
+            payloads.push(encode(&Record::Purge(upto)));
+        }
+        for entry in self.entries.values() {
+            payloads.push(encode(&Record::Entry(entry.clone())));
+        }
         payloads
     }
 
@@ -155,11 +168,20 @@ impl LogStore {
     }
 
     async fn append_record(&self, record: &Record) -> io::Result<()> {
-        let (done, written) = oneshot::channel();
-        let done = Box::new(|result| drop(done.send(result)));
+        let (done, written) = completion();
         self.writer.append(vec![encode(record)], done);
-        written.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
+        written.await
     }
+}
+
+/// A callback for the writer, and a future of the result that it receives.
+fn completion() -> (Done, impl Future<Output = io::Result<()>>) {
+    let (sender, receiver) = oneshot::channel();
+    let done: Done = Box::new(|result| drop(sender.send(result)));
+    let written = async {
+        receiver.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
+    };
+    (done, written)
 }
 
 fn failed(error: &io::Error) -> StorageError {
@@ -216,6 +238,7 @@ impl RaftLogStorage<Types> for LogStore {
                 state.entries.insert(entry.log_id.index, entry);
             }
         }
+
         self.writer.append(payloads, Box::new(|result| callback.log_io_completed(result)));
         Ok(())
     }
@@ -234,11 +257,9 @@ impl RaftLogStorage<Types> for LogStore {
             state.purge(upto);
             state.payloads(self.node)
         };
-        let (done, written) = oneshot::channel();
-        self.writer.replace(payloads, Box::new(|result| drop(done.send(result))));
-        let written = written.await;
-        written
-            .unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
-            .map_err(|error| failed(&error))
+
+        let (done, written) = completion();
+        self.writer.replace(payloads, done);
+        written.await.map_err(|error| failed(&error))
     }
 }

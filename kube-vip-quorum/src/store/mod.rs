@@ -88,17 +88,20 @@ impl Store {
             Some(bytes) => load_identity(&files, &bytes, name)?,
             None => create_identity(&files, name)?,
         };
+
         let bytes = files.read(LOG)?.ok_or_else(|| StoreError::Missing(files.path(LOG)))?;
-        let damaged = |damage| StoreError::Damaged { path: files.path(LOG), damage };
-        let (records, whole) = record::decode(&bytes).map_err(damaged)?;
+        let (records, valid_length) = record::decode(&bytes)
+            .map_err(|damage| StoreError::Damaged { path: files.path(LOG), damage })?;
         let state = State::replay(&records, identity.node)
             .map_err(|why| StoreError::Unreadable { path: files.path(LOG), why })?;
-        let writer = Writer::open(&files, whole as u64, records.len() as u32)?;
+        let writer = Writer::open(&files, valid_length as u64, records.len() as u32)?;
+
         let current = Current { bytes: files.read_one(SNAPSHOT)?, closed: false };
         let current = Arc::new(Mutex::new(current));
         let snapshots = Snapshots { files: Arc::clone(&files), current };
         let machine = Machine::new(snapshots.clone())
             .map_err(|why| StoreError::Unreadable { path: files.path(SNAPSHOT), why })?;
+
         let log = LogStore::new(identity.node, state, writer);
         Ok(Self { files, identity: Arc::new(Mutex::new(identity)), log, machine, snapshots })
     }
@@ -182,21 +185,24 @@ impl Snapshots {
     /// Persists a snapshot, then makes it the current one.
     pub(crate) async fn save(&self, bytes: Vec<u8>) -> Result<(), StoreError> {
         let snapshots = self.clone();
-        let saving = tokio::task::spawn_blocking(move || {
-            let mut current = snapshots.current();
-            if current.closed {
-                return Err("the state directory has been closed".to_owned());
-            }
-            let replaced = snapshots.files.replace(SNAPSHOT, &record::encode(0, &bytes));
-            replaced.map_err(|error| error.to_string())?;
-            current.bytes = Some(bytes);
-            Ok(())
-        });
+        let saving = tokio::task::spawn_blocking(move || snapshots.save_blocking(bytes));
         let saved = saving.await.unwrap_or_else(|error| Err(error.to_string()));
         saved.map_err(|why| {
             let path = self.files.path(SNAPSHOT);
             files::io("write", &path)(std::io::Error::other(why))
         })
+    }
+
+    fn save_blocking(&self, bytes: Vec<u8>) -> Result<(), String> {
+        let mut current = self.current();
+        if current.closed {
+            return Err("the state directory has been closed".to_owned());
+        }
+
+        let replaced = self.files.replace(SNAPSHOT, &record::encode(0, &bytes));
+        replaced.map_err(|error| error.to_string())?;
+        current.bytes = Some(bytes);
+        Ok(())
     }
 
     fn current(&self) -> MutexGuard<'_, Current> {
@@ -205,32 +211,32 @@ impl Snapshots {
 }
 
 fn load_identity(files: &Files, bytes: &[u8], name: &str) -> Result<Identity, StoreError> {
-    let path = || files.path(IDENTITY);
+    let path = files.path(IDENTITY);
     let identity: Identity = serde_json::from_slice(bytes)
-        .map_err(|error| StoreError::Unreadable { path: path(), why: error.to_string() })?;
+        .map_err(|error| StoreError::Unreadable { path: path.clone(), why: error.to_string() })?;
     if identity.format > FORMAT {
         let why = format!("unsupported format {}, expected at most {FORMAT}", identity.format);
-        return Err(StoreError::Unreadable { path: path(), why });
+        return Err(StoreError::Unreadable { path, why });
     }
     if identity.name != name {
-        let theirs = identity.name.clone();
-        return Err(StoreError::OtherHost { path: path(), theirs, ours: name.to_owned() });
+        return Err(StoreError::OtherHost { path, theirs: identity.name, ours: name.to_owned() });
     }
     Ok(identity)
 }
 
 /// Initializes a directory that is empty or left over from an interrupted first start.
 fn create_identity(files: &Files, name: &str) -> Result<Identity, StoreError> {
-    let missing = || StoreError::Missing(files.path(IDENTITY));
     if files.read(SNAPSHOT)?.is_some() {
-        return Err(missing());
+        return Err(StoreError::Missing(files.path(IDENTITY)));
     }
+
     // The log is created before the identity, so an identity without a log indicates data loss.
     if let Some(log) = files.read(LOG)?
         && !record::decode(&log).is_ok_and(|(records, _)| records.len() <= 1)
     {
-        return Err(missing());
+        return Err(StoreError::Missing(files.path(IDENTITY)));
     }
+
     let mut number = [0; 8];
     getrandom::fill(&mut number).map_err(|error| {
         let error = std::io::Error::other(error.to_string());
@@ -238,9 +244,10 @@ fn create_identity(files: &Files, name: &str) -> Result<Identity, StoreError> {
     })?;
     // Node ID 0 is reserved.
     let node = u64::from_le_bytes(number).max(1);
+
     let identity =
         Identity { format: FORMAT, node, name: name.to_owned(), cluster: None, lease: 0 };
-    files.replace(LOG, &log::beginning(node))?;
+    files.replace(LOG, &log::empty_file(node))?;
     write_identity(files, &identity)?;
     Ok(identity)
 }

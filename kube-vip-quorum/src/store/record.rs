@@ -37,36 +37,47 @@ pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Corruption> {
     let mut payloads = Vec::new();
     let mut at = 0;
     while at < file.len() {
-        let rest = &file[at..];
-        let torn = rest.last() == Some(&0);
-        let damage = |what| Corruption { at, what };
-        let Some((header, rest)) = rest.split_at_checked(HEADER) else { break };
-        let word =
-            |n: usize| u32::from_le_bytes(header[4 * n..4 * n + 4].try_into().unwrap_or_default());
-        if crc32fast::hash(&header[..12]) != word(3) {
-            if torn && rest.iter().all(|byte| *byte == 0) {
-                break;
-            }
-            return Err(damage("header checksum mismatch"));
-        }
-        if word(1) as usize != payloads.len() {
-            return Err(damage("missing or duplicate record"));
-        }
-        let length = word(0) as usize;
-        if length > MAX_PAYLOAD {
-            return Err(damage("a record is too long"));
-        }
-        let Some(payload) = rest.get(..length) else { break };
-        if crc32fast::hash(payload) != word(2) {
-            if torn && rest[length..].iter().all(|byte| *byte == 0) {
-                break;
-            }
-            return Err(damage("payload checksum mismatch"));
-        }
+        let record =
+            decode_one(&file[at..], payloads.len()).map_err(|what| Corruption { at, what })?;
+        let Some(payload) = record else { break };
         payloads.push(payload);
-        at += HEADER + length;
+        at += HEADER + payload.len();
     }
     Ok((payloads, at.min(file.len())))
+}
+
+/// The payload of the record at the start of `bytes`, which reach to the end of the file. `None` if it is torn.
+fn decode_one(bytes: &[u8], expected_number: usize) -> Result<Option<&[u8]>, &'static str> {
+    let ends_with_zero = bytes.last() == Some(&0);
+    let Some((header, rest)) = bytes.split_at_checked(HEADER) else { return Ok(None) };
+    let [length, number, payload_checksum, header_checksum] = [0, 4, 8, 12]
+        .map(|at| u32::from_le_bytes(header[at..at + 4].try_into().unwrap_or_default()));
+
+    if crc32fast::hash(&header[..12]) != header_checksum {
+        if ends_with_zero && is_zeroed(rest) {
+            return Ok(None);
+        }
+        return Err("header checksum mismatch");
+    }
+    if number as usize != expected_number {
+        return Err("missing or duplicate record");
+    }
+    if length as usize > MAX_PAYLOAD {
+        return Err("a record is too long");
+    }
+
+    let Some((payload, rest)) = rest.split_at_checked(length as usize) else { return Ok(None) };
+    if crc32fast::hash(payload) != payload_checksum {
+        if ends_with_zero && is_zeroed(rest) {
+            return Ok(None);
+        }
+        return Err("payload checksum mismatch");
+    }
+    Ok(Some(payload))
+}
+
+fn is_zeroed(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
 }
 
 #[cfg(test)]

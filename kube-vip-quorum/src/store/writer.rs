@@ -42,18 +42,20 @@ impl Drop for Thread {
 }
 
 impl Writer {
-    /// Opens the log for appending, truncated to its valid prefix of `whole` bytes and `records` records.
-    pub(super) fn open(files: &Arc<Files>, whole: u64, records: u32) -> Result<Self, StoreError> {
+    /// Opens the log for appending, truncated to its valid prefix of `length` bytes and `records` records.
+    pub(super) fn open(files: &Arc<Files>, length: u64, records: u32) -> Result<Self, StoreError> {
         let path = files.path(LOG);
         let mut file = File::options().write(true).open(&path).map_err(io("open", &path))?;
-        file.set_len(whole).map_err(io("truncate", &path))?;
-        file.seek(SeekFrom::Start(whole)).map_err(io("write", &path))?;
+        file.set_len(length).map_err(io("truncate", &path))?;
+        file.seek(SeekFrom::Start(length)).map_err(io("write", &path))?;
         file.sync_all().map_err(io("sync", &path))?;
-        let (jobs, to_do) = mpsc::channel();
+
+        let (jobs, queue) = mpsc::channel();
         let failure = Arc::new(Mutex::new(None));
-        let pen = Worker { files: Arc::clone(files), file, records, failure: Arc::clone(&failure) };
+        let worker =
+            Worker { files: Arc::clone(files), file, records, failure: Arc::clone(&failure) };
         let thread = thread::Builder::new().name("kube-vip-log".to_owned());
-        let handle = thread.spawn(move || pen.work(&to_do));
+        let handle = thread.spawn(move || worker.work(&queue));
         let handle = Some(handle.map_err(io("start the writer thread", &path))?);
         Ok(Self { thread: Arc::new(Thread { jobs: Some(jobs), handle }), failure })
     }
@@ -82,7 +84,7 @@ impl Writer {
 
     fn send(&self, job: Job) {
         let unsent = match &self.thread.jobs {
-            Some(jobs) => jobs.send(job).err().map(|error| error.0),
+            Some(jobs) => jobs.send(job).err().map(|mpsc::SendError(job)| job),
             None => Some(job),
         };
         if let Some(Job::Append(_, done) | Job::Replace(_, done)) = unsent {
@@ -126,9 +128,8 @@ impl Worker {
 
     fn append(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
         self.check_not_failed()?;
-        let numbers = self.records..;
-        let bytes: Vec<u8> =
-            numbers.zip(payloads).flat_map(|(number, it)| record::encode(number, it)).collect();
+
+        let bytes = encode_all(self.records, payloads);
         let path = self.files.path(LOG);
         let written = self.file.write_all(&bytes).map_err(io("write", &path));
         let synced = written.and_then(|()| self.file.sync_data().map_err(io("sync", &path)));
@@ -139,11 +140,17 @@ impl Worker {
 
     fn replace(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
         self.check_not_failed()?;
-        let bytes: Vec<u8> =
-            (0..).zip(payloads).flat_map(|(number, it)| record::encode(number, it)).collect();
+
+        let bytes = encode_all(0, payloads);
         let replaced = self.files.replace(LOG, &bytes);
         self.file = replaced.map_err(|error| self.fail(&error))?;
         self.records = payloads.len() as u32;
         Ok(())
     }
+}
+
+/// Encodes payloads as consecutive records.
+fn encode_all(first_number: u32, payloads: &[Vec<u8>]) -> Vec<u8> {
+    let numbered = (first_number..).zip(payloads);
+    numbered.flat_map(|(number, payload)| record::encode(number, payload)).collect()
 }

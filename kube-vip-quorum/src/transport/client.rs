@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io;
 use std::net::SocketAddr;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -105,6 +106,13 @@ struct Target {
     met: Mutex<Option<Hello>>,
 }
 
+/// The step at which a connection attempt has failed.
+enum ConnectFailure {
+    Connect(io::Error),
+    Handshake(ConnectionError),
+}
+
+/// The callers that wait for a response, by request number.
 type Pending = Arc<Mutex<BTreeMap<u64, oneshot::Sender<Result<Vec<u8>, CallError>>>>>;
 
 impl Client {
@@ -139,6 +147,7 @@ impl Client {
         if lane == Lane::Aside && body.len() > MAX_APP_MESSAGE {
             return Err(CallError::TooLong(body.len()));
         }
+
         let (answer, answered) = oneshot::channel();
         let job = Job { kind: lane.kind(), body, answer };
         let call = async {
@@ -154,12 +163,13 @@ impl Client {
     }
 
     fn queue(&self, lane: Lane) -> &mpsc::Sender<Job> {
-        let start = || {
-            let ((jobs, queue), mut task) = (mpsc::channel(64), JoinSet::new());
+        let (jobs, _) = self.lanes[lane.index()].get_or_init(|| {
+            let (jobs, queue) = mpsc::channel(64);
+            let mut task = JoinSet::new();
             task.spawn_on(run_lane(Arc::clone(&self.target), lane, queue), &self.runtime);
             (jobs, task)
-        };
-        &self.lanes[lane.index()].get_or_init(start).0
+        });
+        jobs
     }
 }
 
@@ -169,6 +179,7 @@ async fn run_lane(target: Arc<Target>, lane: Lane, mut jobs: mpsc::Receiver<Job>
         if first.answer.is_closed() {
             continue;
         }
+
         // Boxed, so that an idle lane does not keep the space for a handshake.
         match Box::pin(target.connect()).await {
             Ok((reader, writer)) => {
@@ -189,48 +200,54 @@ impl Target {
     async fn connect(&self) -> Result<(Reader, Writer), CallError> {
         let mut error = CallError::Broken;
         // Prefer a handshake error, which is more informative than a failure to connect to another address.
-        let mut reported = false;
-        for address in &self.addresses {
-            let unreachable = |why: String| CallError::Unreachable { address: *address, why };
-            let connecting = async {
-                let mut turn = 0;
-                loop {
-                    let stream = connection::connect(*address).await;
-                    let stream = stream.map_err(|error| (false, error.to_string()))?;
-                    let (meant, own) = ((self.node, turn), (self.hello)());
-                    turn += 1;
-                    match connection::initiate(stream, &self.protection, meant, own).await {
-                        // During a rotation, the peer may know only the old secret.
-                        Err(ConnectionError::Handshake(HandshakeError::Secret))
-                            if turn < self.protection.turns() => {}
-                        shaken => return shaken.map_err(|error| (true, error.to_string())),
-                    }
-                }
-            };
-            match timeout(CONNECT_TIMEOUT, connecting).await {
+        let mut has_handshake_error = false;
+
+        for &address in &self.addresses {
+            let why = match timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {
                 Ok(Ok((reader, writer, peer))) => {
-                    let is_selected = self.node.is_none_or(|node| node == peer.node);
+                    let is_expected = self.node.is_none_or(|node| node == peer.node);
                     let name = peer.name.clone();
                     *lock(&self.met) = Some(peer);
-                    if is_selected {
+                    if is_expected {
                         return Ok((reader, writer));
                     }
-                    reported = true;
-                    error = unreachable(format!(
-                        "{name} has a different node ID: its state directory was replaced"
-                    ));
+
+                    has_handshake_error = true;
+                    format!("{name} has a different node ID: its state directory was replaced")
                 }
-                Ok(Err((tells, why))) if tells || !reported => {
-                    reported |= tells;
-                    error = unreachable(why);
+                Ok(Err(ConnectFailure::Handshake(cause))) => {
+                    has_handshake_error = true;
+                    cause.to_string()
                 }
-                Err(_) if !reported => {
-                    error = unreachable(format!("connection timed out after {CONNECT_TIMEOUT:?}"));
-                }
-                Ok(Err(_)) | Err(_) => {}
-            }
+                _ if has_handshake_error => continue,
+                Ok(Err(ConnectFailure::Connect(cause))) => cause.to_string(),
+                Err(_) => format!("connection timed out after {CONNECT_TIMEOUT:?}"),
+            };
+            error = CallError::Unreachable { address, why };
         }
         Err(error)
+    }
+
+    /// Connects and runs the handshake, once for each secret until the peer accepts one.
+    async fn connect_to(
+        &self,
+        address: SocketAddr,
+    ) -> Result<(Reader, Writer, Hello), ConnectFailure> {
+        let mut turn = 0;
+        loop {
+            let stream = connection::connect(address).await.map_err(ConnectFailure::Connect)?;
+            let own = (self.hello)();
+            let result =
+                connection::initiate(stream, &self.protection, (self.node, turn), own).await;
+
+            turn += 1;
+            match result {
+                // During a rotation, the peer may know only the old secret.
+                Err(ConnectionError::Handshake(HandshakeError::Secret))
+                    if turn < self.protection.turns() => {}
+                result => return result.map_err(ConnectFailure::Handshake),
+            }
+        }
     }
 }
 
@@ -243,60 +260,76 @@ async fn run_connection(
     mut writer: Writer,
 ) {
     let pending = Pending::default();
-    let heard = Mutex::new(Instant::now());
-    let reading = async {
-        while let Ok(message) = reader.next().await {
-            *lock(&heard) = Instant::now();
-            let mut pending = lock(&pending);
-            if let (Kind::Answer, Some(answer)) = (message.kind, pending.remove(&message.number)) {
-                let _ = answer.send(Ok(message.body));
-            }
-        }
-    };
-    let writing = async {
-        let mut next = Some(first);
-        let mut number = 0;
-        // Start of the current wait for a response.
-        let mut waiting: Option<Instant> = None;
-        loop {
-            if let Some(job) = next.take() {
-                number += 1;
-                let message = Message { kind: job.kind, number, body: job.body };
-                lock(&pending).insert(number, job.answer);
-                if writer.send(&message).await.is_err() {
-                    return;
-                }
-            }
-            let heard = *lock(&heard);
-            let is_waiting = !lock(&pending).is_empty();
-            waiting = match waiting {
-                _ if !is_waiting => None,
-                Some(since) if since > heard => Some(since),
-                _ => Some(Instant::now()),
-            };
-            let silent = waiting.map(|since| since + lane.response_timeout());
-            if silent.is_some_and(|silent| silent <= Instant::now()) {
-                return;
-            }
-            if lane == Lane::Aside && !is_waiting && heard.elapsed() >= IDLE_TIMEOUT {
-                return;
-            }
-            let idle = if lane == Lane::Aside { heard } else { Instant::now() } + IDLE_TIMEOUT;
-            tokio::select! {
-                job = jobs.recv() => match job {
-                    Some(job) => next = Some(job),
-                    None => return,
-                },
-                () = sleep_until(silent.unwrap_or(idle)) => {}
-            }
-        }
-    };
+    let last_heard = Mutex::new(Instant::now());
     tokio::select! {
-        () = reading => {}
-        () = writing => {}
+        () = read_responses(&mut reader, &pending, &last_heard) => {}
+        () = write_requests(lane, first, jobs, &mut writer, &pending, &last_heard) => {}
     }
+
     for (_, answer) in std::mem::take(&mut *lock(&pending)) {
         let _ = answer.send(Err(CallError::Broken));
+    }
+}
+
+async fn read_responses(reader: &mut Reader, pending: &Pending, last_heard: &Mutex<Instant>) {
+    while let Ok(message) = reader.next().await {
+        *lock(last_heard) = Instant::now();
+        let mut pending = lock(pending);
+        if let Some(answer) = pending.remove(&message.number)
+            && message.kind == Kind::Answer
+        {
+            let _ = answer.send(Ok(message.body));
+        }
+    }
+}
+
+/// Returns when a write fails, a response is overdue, the connection is idle, or the client is dropped.
+async fn write_requests(
+    lane: Lane,
+    first: Job,
+    jobs: &mut mpsc::Receiver<Job>,
+    writer: &mut Writer,
+    pending: &Pending,
+    last_heard: &Mutex<Instant>,
+) {
+    let mut next = Some(first);
+    let mut number = 0;
+    let mut waiting_since: Option<Instant> = None;
+
+    loop {
+        if let Some(job) = next.take() {
+            number += 1;
+            let message = Message { kind: job.kind, number, body: job.body };
+            lock(pending).insert(number, job.answer);
+            if writer.send(&message).await.is_err() {
+                return;
+            }
+        }
+
+        let heard = *lock(last_heard);
+        let is_waiting = !lock(pending).is_empty();
+        if !is_waiting {
+            waiting_since = None;
+        } else if waiting_since.is_none_or(|since| since <= heard) {
+            waiting_since = Some(Instant::now());
+        }
+
+        let response_deadline = waiting_since.map(|since| since + lane.response_timeout());
+        if response_deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+            return;
+        }
+        if lane == Lane::Aside && !is_waiting && heard.elapsed() >= IDLE_TIMEOUT {
+            return;
+        }
+
+        let idle_since = if lane == Lane::Aside { heard } else { Instant::now() };
+        tokio::select! {
+            job = jobs.recv() => match job {
+                Some(job) => next = Some(job),
+                None => return,
+            },
+            () = sleep_until(response_deadline.unwrap_or(idle_since + IDLE_TIMEOUT)) => {}
+        }
     }
 }
 

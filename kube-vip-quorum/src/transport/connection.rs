@@ -61,7 +61,7 @@ impl Reader {
             return Ok(message);
         }
         loop {
-            if let Some(message) = self.chunk().await? {
+            if let Some(message) = self.read_chunk().await? {
                 return Ok(message);
             }
         }
@@ -69,13 +69,13 @@ impl Reader {
 
     /// Authenticates the peer by waiting for its first encrypted chunk. The handshake message alone could be a
     /// replay.
-    pub(super) async fn prove(&mut self) -> Result<(), ConnectionError> {
-        self.first = self.chunk().await?;
+    pub(super) async fn authenticate(&mut self) -> Result<(), ConnectionError> {
+        self.first = self.read_chunk().await?;
         Ok(())
     }
 
     /// Reads one chunk, and returns the message if it is now complete.
-    async fn chunk(&mut self) -> Result<Option<Message>, ConnectionError> {
+    async fn read_chunk(&mut self) -> Result<Option<Message>, ConnectionError> {
         let sealed = tokio::select! {
             sealed = read_block(&mut self.stream, MAX_CHUNK) => sealed?,
             () = self.credential.revoked() => return Err(HandshakeError::Secret.into()),
@@ -110,6 +110,7 @@ pub(super) async fn initiate(
 ) -> Result<(Reader, Writer, Hello), ConnectionError> {
     let mut handshake = Handshake::new(protection, Side::Initiator { node, turn }, own)?;
     stream.write_all(&block(&handshake.write()?)).await?;
+
     let answer = match read_block(&mut stream, MAX_HELLO).await {
         // A peer that rejects the secret or key closes the connection without a response.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -136,8 +137,10 @@ pub(super) async fn respond(
 }
 
 fn split(stream: TcpStream, protection: &Protection, session: Session) -> (Reader, Writer, Hello) {
-    let (peer, credential) = (session.peer.clone(), protection.credential(session.secret.clone()));
+    let peer = session.peer.clone();
+    let credential = protection.credential(session.secret.clone());
     let session = Arc::new(Mutex::new(session));
+
     let (read, write) = stream.into_split();
     let reader = Reader {
         stream: read,
@@ -177,10 +180,13 @@ fn block(bytes: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes(), bytes].concat()
 }
 
-async fn read_block(stream: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Vec<u8>> {
+async fn read_block(
+    stream: &mut (impl AsyncRead + Unpin),
+    max_length: usize,
+) -> io::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
-    if length == 0 || length > most {
-        let message = format!("invalid block length {length}: expected 1 to {most} bytes");
+    if length == 0 || length > max_length {
+        let message = format!("invalid block length {length}: expected 1 to {max_length} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     let mut block = vec![0; length];

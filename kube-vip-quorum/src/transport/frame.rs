@@ -57,10 +57,14 @@ impl Message {
         if bytes.len() > MAX_MESSAGE {
             return Err(FrameError::TooLong);
         }
+
         let parts = bytes.chunks(MAX_PART);
         let last = parts.len() - 1;
-        let chunk = |(at, part): (usize, &[u8])| [&[u8::from(at == last)], part].concat();
-        Ok(parts.enumerate().map(chunk).collect())
+        let chunks = parts.enumerate().map(|(index, part)| {
+            let flag = u8::from(index == last);
+            [&[flag], part].concat()
+        });
+        Ok(chunks.collect())
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, FrameError> {

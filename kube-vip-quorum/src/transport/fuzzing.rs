@@ -15,9 +15,11 @@ pub fn stream(mut bytes: &[u8]) {
     };
     let handshake = Handshake::new(&Protection::Insecure, Side::Responder, own.clone());
     let mut handshake = handshake.expect("insecure mode needs no keys");
+
     let Some(Ok(peer)) = block(&mut bytes).map(|first| handshake.read(first)) else { return };
     assert_eq!(own.meet(&peer).ok(), peer.meet(&own).ok(), "{peer:?}");
     let Ok(mut session) = handshake.finish(peer) else { return };
+
     let mut assembler = Assembler::default();
     while let Some(sealed) = block(&mut bytes) {
         let chunk = session.open(sealed).expect("insecure mode does not decrypt");

@@ -58,7 +58,7 @@ struct PermitEntry {
 /// A handshake permit, released on drop.
 #[derive(Debug)]
 pub(super) struct Permit {
-    gate: Arc<HandshakeLimiter>,
+    limiter: Arc<HandshakeLimiter>,
     number: u64,
     claim: oneshot::Receiver<Infallible>,
 }
@@ -76,10 +76,12 @@ impl HandshakeLimiter {
         if !known {
             evict_oldest(permits, self.limits.half_open_strangers, |held| !held.known);
         }
+
         *count += 1;
-        let (number, (held, claim)) = (*count, oneshot::channel());
+        let number = *count;
+        let (held, claim) = oneshot::channel();
         permits.push(PermitEntry { number, address, known, _claim: held });
-        Permit { gate: Arc::clone(self), number, claim }
+        Permit { limiter: Arc::clone(self), number, claim }
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
@@ -88,8 +90,12 @@ impl HandshakeLimiter {
 }
 
 /// Evicts the oldest permit that matches `alike`, if such permits have reached the limit.
-fn evict_oldest(permits: &mut Vec<PermitEntry>, most: usize, alike: impl Fn(&PermitEntry) -> bool) {
-    if permits.iter().filter(|held| alike(held)).count() >= most
+fn evict_oldest(
+    permits: &mut Vec<PermitEntry>,
+    limit: usize,
+    alike: impl Fn(&PermitEntry) -> bool,
+) {
+    if permits.iter().filter(|held| alike(held)).count() >= limit
         && let Some(oldest) = permits.iter().position(alike)
     {
         permits.remove(oldest);
@@ -105,7 +111,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.gate.waiting().permits.retain(|held| held.number != self.number);
+        self.limiter.waiting().permits.retain(|held| held.number != self.number);
     }
 }
 

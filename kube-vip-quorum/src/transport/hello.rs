@@ -107,15 +107,17 @@ impl Hello {
         {
             return Err(HelloError::Cluster { name: name(), theirs, ours });
         }
-        let (ours, theirs) = (self.versions, other.versions);
-        let version = ours.common(theirs).ok_or_else(|| HelloError::Versions {
-            name: name(),
-            theirs,
-            ours,
-        })?;
+
+        let Some(version) = self.versions.common(other.versions) else {
+            return Err(HelloError::Versions {
+                name: name(),
+                theirs: other.versions,
+                ours: self.versions,
+            });
+        };
         if self.lease != other.lease {
-            let (ours, theirs) = (self.lease, other.lease);
-            let (ours, theirs) = (Duration::from_nanos(ours), Duration::from_nanos(theirs));
+            let ours = Duration::from_nanos(self.lease);
+            let theirs = Duration::from_nanos(other.lease);
             return Err(HelloError::Lease { name: name(), theirs, ours });
         }
         Ok(version)

@@ -63,7 +63,7 @@ impl Credential {
     /// Waits until the secret is removed from the keyring.
     pub(super) async fn revoked(&mut self) {
         if let Some((secret, secrets)) = &mut self.0
-            && secrets.wait_for(|all| all.iter().all(|it| it != secret)).await.is_ok()
+            && secrets.wait_for(|all| all.iter().all(|known| known != secret)).await.is_ok()
         {
             return;
         }

@@ -124,7 +124,9 @@ impl Keys {
     /// Whether `key` is the trusted key for the node ID and name in `hello`.
     pub(super) fn is_trusted(&self, key: &[u8], hello: &Hello) -> bool {
         let listed = self.listed();
-        listed.get(&hello.node).is_some_and(|(name, known)| known.0 == key && *name == hello.name)
+        listed
+            .get(&hello.node)
+            .is_some_and(|(name, known)| known.bytes() == key && *name == hello.name)
     }
 
     pub(super) fn private(&self) -> &[u8] {

@@ -55,8 +55,10 @@ impl Protection {
 
     /// The revocable credential of a connection that `secret` authenticated.
     fn credential(&self, secret: Option<Secret>) -> keyring::Credential {
-        let credential = self.keyring().zip(secret);
-        credential.map(|(keyring, secret)| keyring.credential(secret)).unwrap_or_default()
+        match (self.keyring(), secret) {
+            (Some(keyring), Some(secret)) => keyring.credential(secret),
+            _ => keyring::Credential::default(),
+        }
     }
 }
 

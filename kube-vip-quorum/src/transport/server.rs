@@ -47,10 +47,21 @@ pub struct Server {
     tasks: JoinSet<()>,
 }
 
+/// Why an incoming connection was closed before its peer was authenticated.
+#[derive(Debug, thiserror::Error)]
+enum Rejection {
+    #[error(transparent)]
+    Failed(#[from] ConnectionError),
+    #[error("handshake timed out after {0:?}")]
+    Timeout(Duration),
+    #[error("too many unauthenticated connections; evicted the oldest")]
+    Evicted,
+}
+
 struct Acceptor {
     protection: Protection,
     limits: Limits,
-    gate: Arc<HandshakeLimiter>,
+    limiter: Arc<HandshakeLimiter>,
     refused: Arc<AtomicU64>,
 }
 
@@ -64,11 +75,12 @@ impl Server {
     ) -> io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let address = listener.local_addr()?;
+
         let refused = Arc::new(AtomicU64::new(0));
-        let gate = Arc::new(HandshakeLimiter::new(limits));
-        let entrance = Acceptor { protection, limits, gate, refused: Arc::clone(&refused) };
+        let limiter = Arc::new(HandshakeLimiter::new(limits));
+        let acceptor = Acceptor { protection, limits, limiter, refused: Arc::clone(&refused) };
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept(listener, Arc::new(entrance), handler));
+        tasks.spawn(accept(listener, Arc::new(acceptor), handler));
         Ok(Self { address, refused, tasks })
     }
 
@@ -88,7 +100,7 @@ impl Server {
     }
 }
 
-async fn accept(listener: TcpListener, entrance: Arc<Acceptor>, handler: Arc<impl Handler>) {
+async fn accept(listener: TcpListener, acceptor: Arc<Acceptor>, handler: Arc<impl Handler>) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
@@ -101,16 +113,19 @@ async fn accept(listener: TcpListener, entrance: Arc<Acceptor>, handler: Arc<imp
                 continue;
             }
         };
+
         // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-        let permit = entrance.gate.enter(from.ip(), handler.knows(from.ip()));
-        let (entrance, handler) = (Arc::clone(&entrance), Arc::clone(&handler));
+        let permit = acceptor.limiter.enter(from.ip(), handler.knows(from.ip()));
+
+        let acceptor = Arc::clone(&acceptor);
+        let handler = Arc::clone(&handler);
         connections.spawn(async move {
-            match entrance.admit(stream, permit, handler.hello()).await {
+            match acceptor.admit(stream, permit, handler.hello()).await {
                 Ok((reader, writer, peer)) => {
-                    serve(reader, writer, peer, handler, entrance.limits.requests).await;
+                    serve(reader, writer, peer, handler, acceptor.limits.requests).await;
                 }
-                Err(why) => entrance.refuse(from, &why),
+                Err(rejection) => acceptor.refuse(from, &rejection.to_string()),
             }
         });
     }
@@ -126,12 +141,14 @@ async fn serve(
     let peer = Arc::new(peer);
     let (answers, mut to_send) = mpsc::channel::<Message>(requests);
     let mut running = JoinSet::new();
+
     let sending = async move {
         while let Some(message) = to_send.recv().await {
             writer.send(&message).await?;
         }
         Ok::<(), ConnectionError>(())
     };
+
     let reading = async {
         let permits = Arc::new(Semaphore::new(requests));
         loop {
@@ -141,13 +158,17 @@ async fn serve(
                 Kind::Aside if message.body.len() <= MAX_APP_MESSAGE => true,
                 Kind::Aside | Kind::Answer => continue,
             };
+
             while running.try_join_next().is_some() {}
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
-            let (handler, peer) = (Arc::clone(&handler), Arc::clone(&peer));
-            let answer = match is_aside {
-                true => handler.aside(peer, message.body),
-                false => handler.handle(peer, message.body),
+            let handler = Arc::clone(&handler);
+            let peer = Arc::clone(&peer);
+            let answer = if is_aside {
+                handler.aside(peer, message.body)
+            } else {
+                handler.handle(peer, message.body)
             };
+
             let answers = answers.clone();
             running.spawn(async move {
                 if let Some(body) = answer.await {
@@ -158,6 +179,7 @@ async fn serve(
             });
         }
     };
+
     let ended: Result<(), ConnectionError> = tokio::select! {
         ended = sending => ended,
         ended = reading => ended,
@@ -174,24 +196,27 @@ impl Acceptor {
         stream: TcpStream,
         mut permit: Permit,
         own: Hello,
-    ) -> Result<(Reader, Writer, Hello), String> {
-        connection::prepare(&stream).map_err(|error| error.to_string())?;
-        let shaken = async {
-            let (mut reader, writer, peer) =
-                connection::respond(stream, &self.protection, own).await?;
-            reader.prove().await?;
-            Ok((reader, writer, peer))
-        };
-        let shaken = timeout(self.limits.handshake, shaken);
+    ) -> Result<(Reader, Writer, Hello), Rejection> {
+        connection::prepare(&stream).map_err(ConnectionError::Io)?;
+
+        let handshake = timeout(self.limits.handshake, self.handshake(stream, own));
         tokio::select! {
-            shaken = shaken => match shaken {
-                Ok(shaken) => shaken.map_err(|error: ConnectionError| error.to_string()),
-                Err(_) => Err(format!("handshake timed out after {:?}", self.limits.handshake)),
+            result = handshake => match result {
+                Ok(result) => result.map_err(Rejection::Failed),
+                Err(_) => Err(Rejection::Timeout(self.limits.handshake)),
             },
-            () = permit.lost() => {
-                Err("too many unauthenticated connections; evicted the oldest".to_owned())
-            }
+            () = permit.lost() => Err(Rejection::Evicted),
         }
+    }
+
+    async fn handshake(
+        &self,
+        stream: TcpStream,
+        own: Hello,
+    ) -> Result<(Reader, Writer, Hello), ConnectionError> {
+        let (mut reader, writer, peer) = connection::respond(stream, &self.protection, own).await?;
+        reader.authenticate().await?;
+        Ok((reader, writer, peer))
     }
 
     fn refuse(&self, from: SocketAddr, why: &str) {

@@ -3,7 +3,7 @@
 use snow::{Builder, HandshakeState, Keypair, TransportState};
 
 use super::frame::MAX_CHUNK;
-use super::{Hello, HelloError, Keys, Protection, Secret};
+use super::{Hello, HelloError, Keys, Protection, Secret, Secrets};
 use crate::cluster::NodeId;
 
 const BY_SECRET: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
@@ -73,6 +73,52 @@ pub(super) fn key_pair() -> Result<Keypair, snow::Error> {
     Builder::new(BY_KEYS.parse()?).generate_keypair()
 }
 
+fn builder<'a>(pattern: &str) -> Result<Builder<'a>, snow::Error> {
+    Builder::new(pattern.parse().expect("a pattern that snow knows")).prologue(PROLOGUE)
+}
+
+fn build(builder: Result<Builder<'_>, snow::Error>, side: Side) -> Box<HandshakeState> {
+    let built = builder.and_then(|builder| match side {
+        Side::Initiator { .. } => builder.build_initiator(),
+        Side::Responder => builder.build_responder(),
+    });
+    Box::new(built.expect("a complete set of keys"))
+}
+
+impl Candidate {
+    /// An initiator tries one secret, and a responder all.
+    fn for_secrets(secrets: &Secrets, side: Side) -> Vec<Self> {
+        match side {
+            Side::Initiator { turn, .. } => {
+                // A secret may have been removed since the last attempt.
+                let secret = secrets.iter().take(turn + 1).last();
+                Vec::from_iter(secret.map(|secret| Self::for_secret(secret, side)))
+            }
+            Side::Responder => {
+                secrets.iter().map(|secret| Self::for_secret(secret, side)).collect()
+            }
+        }
+    }
+
+    fn for_secret(secret: &Secret, side: Side) -> Self {
+        let builder = builder(BY_SECRET).and_then(|builder| builder.psk(0, secret.bytes()));
+        Self { state: build(builder, side), secret: Some(secret.clone()) }
+    }
+
+    fn for_keys(keys: &Keys, side: Side) -> Result<Self, HandshakeError> {
+        let builder =
+            builder(BY_KEYS).and_then(|builder| builder.local_private_key(keys.private()));
+        let state = match side {
+            Side::Initiator { node, .. } => {
+                let peer_key = node.and_then(|node| keys.of(node)).ok_or(HandshakeError::Key)?;
+                build(builder.and_then(|builder| builder.remote_public_key(peer_key.bytes())), side)
+            }
+            Side::Responder => build(builder, side),
+        };
+        Ok(Self { state, secret: None })
+    }
+}
+
 impl Handshake {
     /// Starts a handshake.
     ///
@@ -84,45 +130,10 @@ impl Handshake {
         side: Side,
         own: Hello,
     ) -> Result<Self, HandshakeError> {
-        let build = |builder: Result<Builder<'_>, snow::Error>| {
-            let built = builder.and_then(|builder| match side {
-                Side::Initiator { .. } => builder.build_initiator(),
-                Side::Responder => builder.build_responder(),
-            });
-            Box::new(built.expect("a complete set of keys"))
-        };
-        let begin = |pattern: &str| {
-            Builder::new(pattern.parse().expect("a pattern that snow knows")).prologue(PROLOGUE)
-        };
         let (noise, keys) = match protection {
             Protection::Insecure => (Vec::new(), None),
-            Protection::Secret(keyring) => {
-                let secrets = keyring.secrets();
-                let tried: Vec<&Secret> = match side {
-                    // A secret may have been removed since the last attempt.
-                    Side::Initiator { turn, .. } => {
-                        secrets.iter().take(turn + 1).last().into_iter().collect()
-                    }
-                    Side::Responder => secrets.iter().collect(),
-                };
-                let candidate = |secret: &Secret| Candidate {
-                    state: build(begin(BY_SECRET).and_then(|it| it.psk(0, secret.bytes()))),
-                    secret: Some(secret.clone()),
-                };
-                (tried.into_iter().map(candidate).collect(), None)
-            }
-            Protection::Keys(keys) => {
-                let builder = begin(BY_KEYS).and_then(|it| it.local_private_key(keys.private()));
-                let state = match side {
-                    Side::Initiator { node, .. } => {
-                        let other =
-                            node.and_then(|node| keys.of(node)).ok_or(HandshakeError::Key)?;
-                        build(builder.and_then(|it| it.remote_public_key(other.bytes())))
-                    }
-                    Side::Responder => build(builder),
-                };
-                (vec![Candidate { state, secret: None }], Some(keys.clone()))
-            }
+            Protection::Secret(keyring) => (Candidate::for_secrets(&keyring.secrets(), side), None),
+            Protection::Keys(keys) => (vec![Candidate::for_keys(keys, side)?], Some(keys.clone())),
         };
         Ok(Self { noise, keys, own })
     }
@@ -134,8 +145,10 @@ impl Handshake {
 
     /// Builds this side's handshake message.
     pub(super) fn write(&mut self) -> Result<Vec<u8>, HandshakeError> {
-        let (hello, refusal) = (self.own.encode(), self.refusal());
+        let hello = self.own.encode();
+        let refusal = self.refusal();
         let Some(Candidate { state, .. }) = self.noise.first_mut() else { return Ok(hello) };
+
         let mut message = vec![0; hello.len() + 128];
         let length = state.write_message(&hello, &mut message).map_err(|_| refusal)?;
         message.truncate(length);
@@ -147,14 +160,16 @@ impl Handshake {
         if self.noise.is_empty() {
             return Ok(Hello::decode(message)?);
         }
+
         let mut hello = vec![0; message.len()];
-        let read = |(at, candidate): (usize, &mut Candidate)| {
-            Some((at, candidate.state.read_message(message, &mut hello).ok()?))
-        };
-        let found = self.noise.iter_mut().enumerate().find_map(read);
-        let (at, length) = found.ok_or_else(|| self.refusal())?;
-        self.noise.swap(0, at);
+        let found = self.noise.iter_mut().enumerate().find_map(|(index, candidate)| {
+            let length = candidate.state.read_message(message, &mut hello).ok()?;
+            Some((index, length))
+        });
+        let (index, length) = found.ok_or_else(|| self.refusal())?;
+        self.noise.swap(0, index);
         self.noise.truncate(1);
+
         let hello = Hello::decode(&hello[..length])?;
         match (&self.keys, self.noise[0].state.get_remote_static()) {
             (Some(keys), Some(key)) if keys.is_trusted(key, &hello) => Ok(hello),
