@@ -324,6 +324,7 @@ fn refusals_name_the_line_and_the_cause() {
             HAPROXY.replace("8443", "8443 ssl"),
             "f, line 5: bind: kube-vip has no equivalent of `ssl`, so keep HAProxy",
         ),
+        (HAPROXY.replace("8443", "90-80"), "f, line 5: bind: invalid port range"),
         ("a {".to_owned(), "f, line 1: a: missing }"),
         ("a {\n".repeat(100), "line 17: blocks are nested too deeply"),
         ("include f".to_owned(), "levels of includes"),

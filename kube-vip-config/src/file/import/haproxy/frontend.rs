@@ -189,6 +189,12 @@ fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRang
             else {
                 return Err(out_of_scope(bind, format!("the address {}", quote(text))));
             };
+            if first > last {
+                let range = quote(range);
+                return Err(
+                    bind.error(format!("invalid port range {range}; put the lower port first"))
+                );
+            }
 
             let ranges = if (first..=last).len() <= MAX_PORTS {
                 (first..=last).map(|port| PortRange { first: port, last: port }).collect()
