@@ -42,6 +42,18 @@ struct Streak {
 }
 
 impl Streak {
+    fn new(now: Instant) -> Self {
+        Self {
+            refused: 0,
+            unanswered: 0,
+            retried: 0,
+            incomplete: 0,
+            repeated: 0,
+            first: now,
+            last: now,
+        }
+    }
+
     /// A client retransmits its SYN (RFC 6298 §5). A forged source or a scanner does not.
     fn are_real_clients(self, failures: u64, retries: u64) -> bool {
         /// Clients that get no answer do not retry this often.
@@ -52,16 +64,23 @@ impl Streak {
     }
 
     fn traffic(self) -> Option<Traffic> {
-        let amount = |count| match count {
-            0..3 => None,
-            3..10 => Some(Amount::Few),
-            _ => Some(Amount::Many),
-        };
-        let has_real_clients = self.are_real_clients(self.unanswered, self.retried);
-        let unanswered =
-            amount(self.unanswered).map(|amount| Traffic::Unanswered { amount, has_real_clients });
-        let refused = amount(self.refused).map(|_| Traffic::Refused);
-        unanswered.or(refused).or(amount(self.incomplete).map(Traffic::Incomplete))
+        if let Some(amount) = amount_of(self.unanswered) {
+            let has_real_clients = self.are_real_clients(self.unanswered, self.retried);
+            return Some(Traffic::Unanswered { amount, has_real_clients });
+        }
+        if amount_of(self.refused).is_some() {
+            return Some(Traffic::Refused);
+        }
+        amount_of(self.incomplete).map(Traffic::Incomplete)
+    }
+}
+
+/// `None` if the failures are too few to report.
+fn amount_of(failures: u64) -> Option<Amount> {
+    match failures {
+        0..3 => None,
+        3..10 => Some(Amount::Few),
+        _ => Some(Amount::Many),
     }
 }
 
@@ -129,11 +148,16 @@ impl Counts {
     ) -> BTreeMap<TransportAddr, Sign> {
         let last = self.readings.take();
         let mut histories = std::mem::take(&mut self.backends);
-        let (mut readings, mut signs) = (BTreeMap::new(), BTreeMap::new());
+        let mut readings = BTreeMap::new();
+        let mut signs = BTreeMap::new();
+
         for (id, new) in reading {
             let known = last.as_ref().and_then(|last| last.get(&id));
-            let unchanged = known.filter(|(_, old)| *old == new && !is_audit);
-            let Some(backend) = unchanged.map(|it| it.0).or_else(|| resolve(id)) else { continue };
+            let backend = match known {
+                Some((backend, old)) if *old == new && !is_audit => Some(*backend),
+                _ => resolve(id),
+            };
+            let Some(backend) = backend else { continue };
             if known.is_some_and(|(former, old)| *former != backend || was_reset(old, &new)) {
                 // The id was reused, perhaps only after this reading. The next one starts a new history.
                 continue;
@@ -144,12 +168,17 @@ impl Counts {
                 None if last.is_none() => new,
                 None => Handshakes::default(),
             };
+            let (_, _, protocol) = backend;
             let mut history = histories.remove(&backend).unwrap_or_default();
-            history.add(old, new, backend.2 == Protocol::Udp, now);
-            signs.extend(history.sign().map(|sign| (backend, sign)));
+            history.add(old, new, protocol == Protocol::Udp, now);
+
+            if let Some(sign) = history.sign() {
+                signs.insert(backend, sign);
+            }
             self.backends.insert(backend, history);
             readings.insert(id, (backend, new));
         }
+
         self.readings = Some(readings);
         signs
     }
@@ -160,8 +189,12 @@ impl Counts {
 
     pub(super) fn traffic(&self, backend: &TransportAddr) -> Option<Traffic> {
         let History { streak, accepted, failed, .. } = self.backends.get(backend)?;
+        if let Some(failures) = streak.and_then(Streak::traffic) {
+            return Some(failures);
+        }
+
         let is_flawless = accepted.is_some() && failed.is_none();
-        streak.and_then(Streak::traffic).or(is_flawless.then_some(Traffic::Accepted))
+        is_flawless.then_some(Traffic::Accepted)
     }
 
     /// Whether clients repeat SYNs that a backend has answered, and none completes a handshake.
@@ -195,13 +228,16 @@ fn was_reset(old: &Handshakes, new: &Handshakes) -> bool {
     new.opened.wrapping_sub(old.opened).cast_signed() < 0
 }
 
+/// The increase of a counter, which wraps. A decrease means that someone has deleted the entry.
+fn delta(old: u32, new: u32) -> u64 {
+    u64::try_from(new.wrapping_sub(old).cast_signed()).unwrap_or(0)
+}
+
 impl History {
     fn add(&mut self, old: Handshakes, new: Handshakes, is_udp: bool, now: Instant) {
-        // The counters wrap. A decrease means that someone has deleted the entry.
-        let delta =
-            |old: u32, new: u32| u64::try_from(new.wrapping_sub(old).cast_signed()).unwrap_or(0);
         let [.., due, overdue] = self.sums;
         let retried = due.retried - overdue.retried;
+
         self.sums.copy_within(..TIMEOUT_INTERVALS, 1);
         let [sums, .., due] = &mut self.sums;
         sums.opened += delta(old.opened, new.opened);
@@ -210,15 +246,19 @@ impl History {
         sums.refused += delta(old.refused, new.refused);
         sums.retried += delta(old.retried, new.retried);
         sums.withheld += delta(old.withheld, new.withheld);
-        let (before, totals) = (self.totals, &mut self.totals);
+
+        let before = self.totals;
+        let totals = &mut self.totals;
         totals.refused = sums.refused;
         totals.withheld = sums.withheld;
+
         if is_udp {
             // Many protocols have no reply, or no second request.
             totals.accepted = sums.answered;
             self.silence.add(delta(old.opened, new.opened), delta(old.answered, new.answered), now);
             return;
         }
+
         // An outcome may come late, or for an attempt that was not counted. It must not hide a later failure.
         sums.opened = sums.opened.max(sums.answered + sums.refused + totals.unanswered);
         totals.accepted = sums.completed;
@@ -231,26 +271,21 @@ impl History {
         let refused = totals.refused - before.refused;
         if refused + unanswered + incomplete > 0 {
             self.failed = Some(now);
-            let new = Streak {
-                refused: 0,
-                unanswered: 0,
-                retried: 0,
-                incomplete: 0,
-                repeated: 0,
-                first: now,
-                last: now,
-            };
-            let streak = self.streak.get_or_insert(new);
+            let streak = self.streak.get_or_insert(Streak::new(now));
             streak.refused += refused;
             streak.unanswered += unanswered;
             streak.retried += retried;
             streak.incomplete += incomplete;
             streak.last = now;
         }
+
         if let Some(streak) = &mut self.streak {
             streak.repeated += delta(old.retried, new.retried);
         }
-        self.accepted = self.accepted.max((totals.accepted > before.accepted).then_some(now));
+        if totals.accepted > before.accepted {
+            self.accepted = self.accepted.max(Some(now));
+        }
+
         for time in [&mut self.accepted, &mut self.failed] {
             time.take_if(|time| *time + MEMORY <= now);
         }
@@ -261,6 +296,7 @@ impl History {
         let [now, last, earlier, ..] = self.sums;
         let answered = now.answered - last.answered;
         let ended = now.answered + now.refused - earlier.answered - earlier.refused;
+
         if now.refused - last.refused > answered {
             Some(Sign::Refuses)
         } else if last.opened - earlier.opened > 2 * ended {
@@ -268,8 +304,10 @@ impl History {
         } else if now.withheld > last.withheld {
             // Its answers may be older than its refusal.
             None
+        } else if 2 * answered > now.opened - last.opened {
+            Some(Sign::Answers)
         } else {
-            (2 * answered > now.opened - last.opened).then_some(Sign::Answers)
+            None
         }
     }
 }

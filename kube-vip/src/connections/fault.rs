@@ -74,13 +74,21 @@ impl Rule {
         }
     }
 
-    pub(super) fn legacy(chain: &str, v4: bool) -> Self {
-        let tool = if v4 { "iptables-legacy" } else { "ip6tables-legacy" };
+    pub(super) fn legacy(chain: &str, is_ipv4: bool) -> Self {
+        let tool = if is_ipv4 { "iptables-legacy" } else { "ip6tables-legacy" };
         Self {
             chain: chain.to_owned(),
             handle: None,
             legacy_tool: Some(tool.to_owned()),
             packets: Packets::All,
+        }
+    }
+
+    fn dropped_packets(&self) -> &'static str {
+        match self.packets {
+            Packets::All => "connections to",
+            Packets::Routed => "connections from other networks to",
+            Packets::Replies => "replies from",
         }
     }
 
@@ -94,10 +102,10 @@ impl Rule {
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.legacy_tool.is_some() {
+            return write!(f, "the legacy iptables chain `{}`", self.chain);
+        }
         match self.handle {
-            _ if self.legacy_tool.is_some() => {
-                write!(f, "the legacy iptables chain `{}`", self.chain)
-            }
             Some(handle) => write!(f, "the rule with handle {handle} in chain `{}`", self.chain),
             None => write!(f, "the policy of chain `{}`", self.chain),
         }
@@ -147,17 +155,12 @@ impl Fault {
         backend: &Backend,
         host: &str,
     ) -> Condition {
-        let (address, number) = (backend.address.ip(), backend.address.port());
-        let subject = match backend.route {
-            _ if name.is_empty() => address.to_string(),
-            Route::Proxy => format!("{address} of {name}"),
-            _ if backend.is_pod => format!("Pod {address} of {name}"),
-            _ => format!("backend {address} of {name}"),
-        };
+        let address = backend.address.ip();
+        let number = backend.address.port();
+        let subject = subject(name, backend);
         let target = format!("{}port {number}", if port.is_udp() { "UDP " } else { "" });
         let remote = format!("clients behind a router get no reply from {subject}");
-        let unless =
-            if backend.is_pod { "unless a NetworkPolicy is meant to do that, " } else { "" };
+
         match self {
             Self::NotForwarding(_) if backend.is_pod => self.of_node(host),
             Self::NotForwarding(sysctl) => Code::BackendUnreachable.condition(
@@ -200,19 +203,11 @@ impl Fault {
                 format!("{subject} does not answer {host} at {target}"),
                 format!("check that it runs, its firewall, and the route on {host}: ip route get {address}"),
             ),
-            Self::Firewall(rule) => {
-                let packets = match rule.packets {
-                    Packets::All => "connections to",
-                    Packets::Routed => "connections from other networks to",
-                    Packets::Replies => "replies from",
-                };
-                let ranges = if name.is_empty() || rule.legacy_tool.is_some() { "" } else { ", or set source ranges to the clients that it admits" };
-                Code::FirewallDrops.condition(
-                    backend.address,
-                    format!("{rule} on {host} drops {packets} {target} of {subject}"),
-                    format!("accept them earlier in the firewall{ranges}; `{}` shows the rules", rule.list_command()),
-                )
-            }
+            Self::Firewall(rule) => Code::FirewallDrops.condition(
+                backend.address,
+                format!("{rule} on {host} drops {} {target} of {subject}", rule.dropped_packets()),
+                firewall_remedy(name, rule),
+            ),
             Self::Policy => Code::BackendIgnoresClients.condition(
                 backend.address,
                 format!("{subject} accepts its host at {target}, but not a client from outside"),
@@ -221,7 +216,7 @@ impl Fault {
             Self::Lost => Code::FirewallDrops.condition(
                 backend.address,
                 format!("{host} drops connections to {target} of {subject} outside nftables"),
-                format!("{unless}check `iptables-legacy -vL` and `ip rule`"),
+                lost_remedy(backend),
             ),
             Self::NoProxy => Code::NoServiceProxy.condition(
                 port,
@@ -247,10 +242,43 @@ impl Fault {
     }
 }
 
-fn policy_remedy(name: &str, backend: &Backend) -> String {
-    let Some((namespace, name)) = name.split_once('/').filter(|_| backend.is_pod) else {
-        return "check its own firewall and its route to the clients".to_owned();
+/// How a message names a backend of the frontend `name`.
+fn subject(name: &str, backend: &Backend) -> String {
+    let address = backend.address.ip();
+    if name.is_empty() {
+        address.to_string()
+    } else if backend.route == Route::Proxy {
+        format!("{address} of {name}")
+    } else if backend.is_pod {
+        format!("Pod {address} of {name}")
+    } else {
+        format!("backend {address} of {name}")
+    }
+}
+
+fn firewall_remedy(name: &str, rule: &Rule) -> String {
+    let ranges = if name.is_empty() || rule.legacy_tool.is_some() {
+        ""
+    } else {
+        ", or set source ranges to the clients that it admits"
     };
+    format!(
+        "accept them earlier in the firewall{ranges}; `{}` shows the rules",
+        rule.list_command()
+    )
+}
+
+fn lost_remedy(backend: &Backend) -> String {
+    let unless = if backend.is_pod { "unless a NetworkPolicy is meant to do that, " } else { "" };
+    format!("{unless}check `iptables-legacy -vL` and `ip rule`")
+}
+
+fn policy_remedy(name: &str, backend: &Backend) -> String {
+    let (namespace, name) = match name.split_once('/') {
+        Some(service) if backend.is_pod => service,
+        _ => return "check its own firewall and its route to the clients".to_owned(),
+    };
+
     format!(
         "unless a NetworkPolicy is meant to do that, the Pod may serve only its own subnet, or reply \
          through a VPN. Change that, or let kube-proxy with policy Cluster hide the clients: {}",

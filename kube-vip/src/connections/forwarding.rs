@@ -34,21 +34,38 @@ pub(super) fn is_forwarded(backend: &Backend) -> bool {
 /// The sysctl that keeps a VIP's packets from being forwarded.
 pub(super) fn disabled(inputs: &Inputs, vip: IpAddr) -> Option<Fault> {
     let name = inputs.config.interface_of(&vip).unwrap_or(&inputs.config.interface);
-    let is_on = |path: &str| {
-        std::fs::read_to_string(format!("/proc/sys/net/{path}")).ok().map(|text| text.trim() != "0")
-    };
     let sysctl = match vip {
-        IpAddr::V4(_) if is_on(&format!("ipv4/conf/{name}/forwarding"))? => return None,
-        IpAddr::V4(_) if is_on("ipv4/ip_forward")? => format!("net/ipv4/conf/{name}/forwarding"),
-        IpAddr::V4(_) => "net.ipv4.ip_forward".to_owned(),
-        IpAddr::V6(_) if is_on("ipv6/conf/all/forwarding")? => return None,
-        // Linux 6.17.
-        IpAddr::V6(_) if is_on(&format!("ipv6/conf/{name}/force_forwarding")) == Some(true) => {
-            return None;
-        }
-        IpAddr::V6(_) => "net.ipv6.conf.all.forwarding".to_owned(),
+        IpAddr::V4(_) => disabled_ipv4_sysctl(name),
+        IpAddr::V6(_) => disabled_ipv6_sysctl(name),
     };
-    Some(Fault::NotForwarding(sysctl))
+    sysctl.map(Fault::NotForwarding)
+}
+
+fn disabled_ipv4_sysctl(interface: &str) -> Option<String> {
+    if is_enabled(&format!("ipv4/conf/{interface}/forwarding"))? {
+        None
+    } else if is_enabled("ipv4/ip_forward")? {
+        Some(format!("net/ipv4/conf/{interface}/forwarding"))
+    } else {
+        Some("net.ipv4.ip_forward".to_owned())
+    }
+}
+
+fn disabled_ipv6_sysctl(interface: &str) -> Option<String> {
+    if is_enabled("ipv6/conf/all/forwarding")? {
+        return None;
+    }
+    // Linux 6.17 has added this sysctl.
+    if is_enabled(&format!("ipv6/conf/{interface}/force_forwarding")) == Some(true) {
+        return None;
+    }
+    Some("net.ipv6.conf.all.forwarding".to_owned())
+}
+
+/// Reads a boolean sysctl below `net`. `None` if it cannot be read.
+fn is_enabled(path: &str) -> Option<bool> {
+    let text = std::fs::read_to_string(format!("/proc/sys/net/{path}")).ok()?;
+    Some(text.trim() != "0")
 }
 
 /// The sysctl that affects the VIPs of all Services.
@@ -59,7 +76,8 @@ pub(super) fn disabled_for_all(inputs: &Inputs) -> Option<Fault> {
         let group = (vip.is_ipv4(), inputs.config.interface_of(vip));
         if !seen.contains(&group) {
             seen.push(group);
-            first = first.or(Some(disabled(inputs, *vip)?));
+            let fault = disabled(inputs, *vip)?;
+            first.get_or_insert(fault);
         }
     }
     first
@@ -71,7 +89,9 @@ pub(super) fn pods(inputs: &Inputs) -> impl Iterator<Item = (Port, Backend)> {
         let backends = inputs.backends(port);
         let has_proxy = inputs.has_service_proxy && backends.contains_key(&port.address());
         let is_proxied = move |backend: &Backend| has_proxy && backend.route == Route::Peer;
-        let forwarded = backends.into_values().filter(move |it| is_proxied(it) || is_forwarded(it));
+        let forwarded = backends
+            .into_values()
+            .filter(move |backend| is_proxied(backend) || is_forwarded(backend));
         forwarded.map(move |backend| (port, backend))
     })
 }

@@ -57,6 +57,17 @@ pub(crate) enum Route {
     Proxy,
 }
 
+impl Backend {
+    fn new(address: SocketAddr, node: Option<Symbol>, route: Route, is_pod: bool) -> Self {
+        Self { address, node, route, is_pod }
+    }
+
+    /// The stand-in for all backends that netfilter balances at the frontend's address.
+    fn proxy(port: Port) -> Self {
+        Self::new(port.address(), None, Route::Proxy, false)
+    }
+}
+
 impl Inputs {
     pub(crate) fn new(view: &View, plan: &DataPlane, has_peers: bool) -> Self {
         let devices = plan.uplinks.values().chain(plan.reply_devices.values());
@@ -87,25 +98,30 @@ impl Inputs {
     /// The frontends and Service ports on this host's addresses.
     pub(crate) fn all_ports(&self) -> impl Iterator<Item = Port> {
         let configured = self.frontends.keys().filter(|key| !self.ports.contains_key(key));
-        let services = self.ports.keys().filter(|key| self.vips.contains_key(&key.0));
+        let services = self.ports.keys().filter(|(vip, ..)| self.vips.contains_key(vip));
         configured.chain(services).filter_map(Port::of)
     }
 
     /// The load balancer's name, or `namespace/name` without the port's name.
     pub(crate) fn name(&self, port: Port) -> &str {
-        let of_service = self.ports.get(&port.key()).and_then(|it| it.name.split(':').next());
-        of_service.or_else(|| Some(&*self.frontends.get(&port.key())?.name)).unwrap_or_default()
+        if let Some(service) = self.ports.get(&port.key()) {
+            return service.name.split(':').next().unwrap_or_default();
+        }
+        self.frontends.get(&port.key()).map_or("", |frontend| &*frontend.name)
     }
 
     /// The ports that this node has left to the service proxy for a firewall rule, with a note for each.
     pub(crate) fn left_for_firewall(&self) -> impl Iterator<Item = (Port, String)> {
         self.proxy_ports.iter().filter_map(|(key, rule)| {
             let cause = self.frontends.get(key)?.delegated.as_deref()?;
-            let port = Port::of(key).filter(|_| cause == rule)?;
-            Some((
-                port,
-                format!("{} leaves {port} to the service proxy, because {rule}", self.host()),
-            ))
+            if cause != rule {
+                return None;
+            }
+
+            let port = Port::of(key)?;
+            let note =
+                format!("{} leaves {port} to the service proxy, because {rule}", self.host());
+            Some((port, note))
         })
     }
 
@@ -121,50 +137,83 @@ impl Inputs {
 
     /// The backends by address, except those that a health check has judged.
     pub(crate) fn backends(&self, port: Port) -> BTreeMap<SocketAddr, Backend> {
-        let service = self.ports.get(&port.key());
-        let backend = |address, node: Option<Symbol>, is_local, is_translated| {
-            let is_pod = service.is_some() && node.is_some();
-            let route = match (is_local, is_translated) {
-                (true, false) => Route::Local,
-                (true, true) => Route::Translated,
-                // A NetworkPolicy may reject any host but the Pod's own.
-                (false, true) if !is_pod => Route::Nat,
-                (false, _) => Route::Peer,
-            };
-            (address, Backend { address, node, route, is_pod })
-        };
-        let address = port.address();
-        let proxy = Backend { address, node: None, route: Route::Proxy, is_pod: false };
-        let is_here = |node: Option<Symbol>| node.as_deref() == Some(self.host());
-        if let Some(frontend) = self.frontends.get(&port.key()).filter(|it| it.delegated.is_none())
-        {
-            let all = frontend.served_by();
-            let ready = all.iter().filter(|(_, it)| it.share() > 0 && !frontend.all_down);
-            let ready = ready.filter_map(|(address, it)| match it.way {
-                ForwardingPath::None(_) => None,
-                ForwardingPath::Here => Some(backend(*address, it.node, true, !self.has_programs)),
-                ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => {
-                    Some(backend(*address, it.node, is_here(it.node), true))
-                }
-                _ => Some(backend(*address, it.node, false, false)),
-            });
-            let by_netfilter = !self.has_programs && !frontend.host_address;
-            return ready.chain(by_netfilter.then_some((address, proxy))).collect();
+        match self.frontends.get(&port.key()) {
+            Some(frontend) if frontend.delegated.is_none() => self.planned_backends(port, frontend),
+            _ => self.proxied_backends(port),
         }
-        let Some(service) = service else { return BTreeMap::new() };
-        let ready = service.backends.iter();
-        let ready = ready.filter(|it| it.weight > 0 && it.address.is_ipv4() == address.is_ipv4());
-        let pods =
-            ready.map(|it| backend((it.address, it.port).into(), it.node, is_here(it.node), true));
-        pods.chain([(address, proxy)]).collect()
+    }
+
+    /// The backends of a frontend that kube-vip balances itself.
+    fn planned_backends(&self, port: Port, frontend: &Frontend) -> BTreeMap<SocketAddr, Backend> {
+        let is_service = self.ports.contains_key(&port.key());
+        let planned = frontend.served_by();
+
+        let mut backends = BTreeMap::new();
+        for (&address, backend) in planned.iter() {
+            let is_ready = backend.share() > 0 && !frontend.all_down;
+            if !is_ready {
+                continue;
+            }
+
+            let is_pod = is_service && backend.node.is_some();
+            let route = match backend.way {
+                ForwardingPath::None(_) => continue,
+                ForwardingPath::Here if self.has_programs => Route::Local,
+                ForwardingPath::Here => Route::Translated,
+                ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => {
+                    self.translated_route(backend.node, is_pod)
+                }
+                _ => Route::Peer,
+            };
+            backends.insert(address, Backend::new(address, backend.node, route, is_pod));
+        }
+
+        if !self.has_programs && !frontend.host_address {
+            backends.insert(port.address(), Backend::proxy(port));
+        }
+        backends
+    }
+
+    /// The backends of a Service port that is left to the service proxy.
+    fn proxied_backends(&self, port: Port) -> BTreeMap<SocketAddr, Backend> {
+        let mut backends = BTreeMap::new();
+        let Some(service) = self.ports.get(&port.key()) else { return backends };
+
+        for endpoint in service.backends.iter() {
+            if endpoint.weight > 0 && endpoint.address.is_ipv4() == port.address().is_ipv4() {
+                let address = SocketAddr::new(endpoint.address, endpoint.port);
+                let is_pod = endpoint.node.is_some();
+                let route = self.translated_route(endpoint.node, is_pod);
+                backends.insert(address, Backend::new(address, endpoint.node, route, is_pod));
+            }
+        }
+
+        backends.insert(port.address(), Backend::proxy(port));
+        backends
+    }
+
+    /// The route to a backend whose packets are translated.
+    fn translated_route(&self, node: Option<Symbol>, is_pod: bool) -> Route {
+        if node.as_deref() == Some(self.host()) {
+            Route::Translated
+        } else if is_pod {
+            // A NetworkPolicy may reject any host but the Pod's own.
+            Route::Peer
+        } else {
+            Route::Nat
+        }
     }
 
     /// The backends that only a plain TCP check keeps out. A client's connection tests as much as that check does.
     pub(super) fn reserves(&self, port: Port) -> Vec<SocketAddr> {
+        if port.is_udp() {
+            return Vec::new();
+        }
         let Some(frontend) = self.frontends.get(&port.key()) else { return Vec::new() };
         let mut balancers = self.config.load_balancers.iter();
-        let balancer = balancers.find(|balancer| balancer.name == frontend.name);
-        let (Port::Tcp(_), Some(balancer)) = (port, balancer) else { return Vec::new() };
+        let Some(balancer) = balancers.find(|balancer| balancer.name == frontend.name) else {
+            return Vec::new();
+        };
 
         let mut reserves = plan::checked_by_connecting(&self.config, balancer);
         reserves.retain(|address| {
@@ -175,17 +224,21 @@ impl Inputs {
 
     /// The host that probes a backend, and whose verdict counts.
     pub(crate) fn prober<'a>(&'a self, port: Port, backend: &'a Backend) -> &'a str {
-        let other = match backend.route {
-            Route::Local | Route::Translated => None,
-            Route::Peer => backend.node.as_deref().filter(|_| self.has_peers || backend.is_pod),
-            Route::Nat | Route::Proxy => Some(self.entry_host(port)),
-        };
-        other.unwrap_or(self.host())
+        match backend.route {
+            Route::Peer if self.has_peers || backend.is_pod => {
+                backend.node.as_deref().unwrap_or(self.host())
+            }
+            Route::Local | Route::Translated | Route::Peer => self.host(),
+            Route::Nat | Route::Proxy => self.entry_host(port),
+        }
     }
 
     /// The host to which the port's clients send.
     pub(super) fn entry_host(&self, port: Port) -> &str {
-        let vip = self.vips.get(&port.address().ip()).filter(|_| self.has_peers);
+        if !self.has_peers {
+            return self.host();
+        }
+        let vip = self.vips.get(&port.address().ip());
         vip.and_then(|vip| vip.owner.as_deref()).unwrap_or(self.host())
     }
 
@@ -211,12 +264,10 @@ impl Inputs {
     /// Whether NAT backends see the VIP as their client, and a socket of this host can use it too.
     pub(super) fn translates_from_vip(&self, port: Port) -> bool {
         let vip = self.vips.get(&port.address().ip());
+        let frontend = self.frontends.get(&port.key());
         self.has_programs
             && vip.is_some_and(|vip| vip.grant.is_some() && vip.held && !vip.guarded && !vip.egress)
-            && self
-                .frontends
-                .get(&port.key())
-                .is_some_and(|it| !it.from_node && it.delegated.is_none())
+            && frontend.is_some_and(|frontend| !frontend.from_node && frontend.delegated.is_none())
     }
 
     pub(crate) fn service(&self, port: Port) -> Option<&Arc<Service>> {
@@ -237,7 +288,9 @@ impl Inputs {
 
     /// The backends that this host probes.
     pub(super) fn own_backends(&self, port: Port) -> impl Iterator<Item = Backend> {
-        self.backends(port).into_values().filter(move |it| self.prober(port, it) == self.host())
+        self.backends(port)
+            .into_values()
+            .filter(move |backend| self.prober(port, backend) == self.host())
     }
 
     /// Finds the frontends of backends. This reads all endpoints.
@@ -247,11 +300,12 @@ impl Inputs {
             let Some(port) = Port::of(key) else { continue };
             let pods = frontend.pods.iter().flat_map(|pods| pods.balancer.backends.iter());
             let pods = pods.map(|pod| SocketAddr::new(pod.address, pod.port));
-            let all = frontend.backends.keys().copied().chain(pods);
-            let wanted = all.filter(|it| {
-                it.is_ipv4() == key.0.is_ipv4() && is_wanted(&port.backend_address(*it))
-            });
-            targets.extend(wanted.map(|backend| (port, backend)));
+            for backend in frontend.backends.keys().copied().chain(pods) {
+                let is_same_family = backend.is_ipv4() == port.address().is_ipv4();
+                if is_same_family && is_wanted(&port.backend_address(backend)) {
+                    targets.push((port, backend));
+                }
+            }
         }
         targets
     }

@@ -30,54 +30,55 @@ pub(super) enum Effect {
     CutOff,
 }
 
-/// Revises each verdict in the light of the others, and excludes the refusing backends and up to `limit` others.
-pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Option<usize>) {
-    let any = |test: fn(&Evidence) -> bool| all.values().any(|it| test(&it.evidence));
-    let has_listener = any(|it| !matches!(it.verdict, Verdict::Fails(_)));
-    let has_path = any(|it| {
-        matches!(
-            it.verdict,
+/// What at least one backend of a frontend achieves.
+#[derive(Clone, Copy, Default)]
+struct Baseline {
+    has_listener: bool,
+    has_path: bool,
+    has_open_path: bool,
+    has_clients: bool,
+}
+
+impl Baseline {
+    fn add(&mut self, evidence: &Evidence) {
+        self.has_listener |= !matches!(evidence.verdict, Verdict::Fails(_));
+        self.has_path |= matches!(
+            evidence.verdict,
             Verdict::Works
                 | Verdict::OnLinkOnly(_)
                 | Verdict::AllowList(_)
                 | Verdict::NeedsProxy(_)
-        )
-    });
-    // A node behind the same allow list differs only in having had an admitted client.
-    let has_open_path = any(|it| it.verdict == Verdict::Works && !it.rejects_clients());
-    let has_clients = any(|it| it.traffic == Some(Traffic::Accepted));
-    let unreachable = all
-        .values()
-        .flat_map(|it| it.evidence.unreachable.iter().map(|pod| (*pod, it.host.clone())));
-    let unreachable: BTreeMap<_, _> = unreachable.collect();
+        );
+        // A node behind the same allow list differs only in having had an admitted client.
+        self.has_open_path |= evidence.verdict == Verdict::Works && !evidence.rejects_clients();
+        self.has_clients |= evidence.traffic == Some(Traffic::Accepted);
+    }
+
+    /// See [`Judgement::stands_out`].
+    fn stands_out(self, verdict: &Verdict) -> bool {
+        match verdict {
+            Verdict::Fails(fault) if fault.needs_trace() => self.has_path,
+            Verdict::Fails(_) => self.has_listener,
+            Verdict::OnLinkOnly(_) | Verdict::Restricted(_) => self.has_open_path,
+            _ => self.has_clients,
+        }
+    }
+}
+
+/// Revises each verdict in the light of the others, and excludes the refusing backends and up to `limit` others.
+pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Option<usize>) {
+    let mut baseline = Baseline::default();
+    let mut unreachable = BTreeMap::new();
+    for Judgement { host, evidence, .. } in all.values() {
+        baseline.add(evidence);
+        for pod in &evidence.unreachable {
+            unreachable.insert(*pod, host.clone());
+        }
+    }
 
     for (address, Judgement { evidence, stands_out, effect, .. }) in all {
-        *stands_out = match &evidence.verdict {
-            Verdict::Fails(fault) if fault.needs_trace() => has_path,
-            Verdict::Fails(_) => has_listener,
-            Verdict::OnLinkOnly(_) | Verdict::Restricted(_) => has_open_path,
-            _ => has_clients,
-        };
-        let is_odd = *stands_out && evidence.rejects_clients();
-        let has_real_clients =
-            matches!(evidence.traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
-        evidence.verdict = match (evidence.verdict.clone(), unreachable.get(address)) {
-            (Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault), _) if is_odd => {
-                Verdict::Fails(fault)
-            }
-            // Unlike a firewall, a broken route is not meant to keep anyone out.
-            (Verdict::OnLinkOnly(fault), _)
-                if has_real_clients && !matches!(fault, Fault::Firewall(_)) =>
-            {
-                Verdict::Fails(fault)
-            }
-            (Verdict::MayBlockProxy(fault), Some(_)) => Verdict::Fails(fault),
-            (Verdict::MayBlockProxy(_), None) => Verdict::Listens,
-            (Verdict::Listens | Verdict::Works, Some(host)) => {
-                Verdict::Restricted(Fault::UnreachableFrom(host.clone()))
-            }
-            (verdict, _) => verdict,
-        };
+        *stands_out = baseline.stands_out(&evidence.verdict);
+        evidence.verdict = revised_verdict(evidence, *stands_out, unreachable.get(address));
         *effect = match (&evidence.verdict, &mut limit) {
             (Verdict::NeedsProxy(_), _) if unreachable.contains_key(address) => Effect::CutOff,
             // The limit protects against overload, but an overloaded server does not close its port.
@@ -89,6 +90,35 @@ pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Opti
             }
             _ => Effect::None,
         };
+    }
+}
+
+/// `unreachable_from` is a node whose service proxy gets no answer from the backend.
+fn revised_verdict(
+    evidence: &Evidence,
+    stands_out: bool,
+    unreachable_from: Option<&String>,
+) -> Verdict {
+    let is_odd = stands_out && evidence.rejects_clients();
+    let has_real_clients =
+        matches!(evidence.traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
+
+    match (evidence.verdict.clone(), unreachable_from) {
+        (Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault), _) if is_odd => {
+            Verdict::Fails(fault)
+        }
+        // Unlike a firewall, a broken route is not meant to keep anyone out.
+        (Verdict::OnLinkOnly(fault), _)
+            if has_real_clients && !matches!(fault, Fault::Firewall(_)) =>
+        {
+            Verdict::Fails(fault)
+        }
+        (Verdict::MayBlockProxy(fault), Some(_)) => Verdict::Fails(fault),
+        (Verdict::MayBlockProxy(_), None) => Verdict::Listens,
+        (Verdict::Listens | Verdict::Works, Some(host)) => {
+            Verdict::Restricted(Fault::UnreachableFrom(host.clone()))
+        }
+        (verdict, _) => verdict,
     }
 }
 
@@ -121,11 +151,35 @@ impl Judgement {
 
     /// What has been found, however harmless. It is an error if clients fail.
     pub(super) fn finding(&self, name: &str, port: Port) -> Option<Condition> {
-        let Self { backend, host, evidence, stands_out, effect } = self;
-        let of_traffic = || traffic_finding(name, backend.address, evidence.traffic?, *stands_out);
-        let is_harmless = !stands_out && !evidence.rejects_clients();
-        let (fault, severity, consequence) = match (&evidence.verdict, effect) {
-            (Verdict::AllowList(fault), _) if evidence.rejects_clients() => {
+        let Some((fault, severity, consequence)) = self.rated_fault() else {
+            return self.handshake_finding(name);
+        };
+        if severity == Severity::Note
+            && let Some(finding) = self.handshake_finding(name)
+        {
+            return Some(finding);
+        }
+
+        let mut finding = fault.describe(name, port, &self.backend, &self.host);
+        if *fault == Fault::Refused && self.backend.is_pod && self.stands_out {
+            "other Pods listen there: read this one's log, and add a readiness probe"
+                .clone_into(&mut finding.remedy);
+        }
+        finding.message += consequence;
+        Some(finding.with_severity(severity))
+    }
+
+    fn handshake_finding(&self, name: &str) -> Option<Condition> {
+        traffic_finding(name, self.backend.address, self.evidence.traffic?, self.stands_out)
+    }
+
+    /// The fault to report, its severity, and its consequence as the end of a sentence.
+    fn rated_fault(&self) -> Option<(&Fault, Severity, &'static str)> {
+        let rejects_clients = self.evidence.rejects_clients();
+        let is_harmless = !self.stands_out && !rejects_clients;
+
+        let rated = match (&self.evidence.verdict, self.effect) {
+            (Verdict::AllowList(fault), _) if rejects_clients => {
                 (fault, Severity::Warning, ", except from the clients that it lists")
             }
             (
@@ -134,15 +188,10 @@ impl Judgement {
                 | Verdict::AllowList(_)
                 | Verdict::MayBlockProxy(_),
                 _,
-            ) => {
-                return of_traffic();
-            }
+            ) => return None,
             (Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault @ Fault::Policy), _)
                 if is_harmless =>
             {
-                if let Some(finding) = of_traffic() {
-                    return Some(finding);
-                }
                 (fault, Severity::Note, "")
             }
             (Verdict::Restricted(fault @ Fault::Firewall(_)), _) => {
@@ -158,7 +207,7 @@ impl Judgement {
                 (fault, Severity::Warning, ", so they take the service proxy's path")
             }
             // The node's own finding has the same text.
-            (Verdict::Fails(fault @ Fault::NotForwarding(_)), _) if backend.is_pod => {
+            (Verdict::Fails(fault @ Fault::NotForwarding(_)), _) if self.backend.is_pod => {
                 (fault, Severity::Error, "")
             }
             (Verdict::Fails(fault), Effect::Excluded) => {
@@ -169,13 +218,7 @@ impl Judgement {
             }
             (Verdict::Fails(fault), _) => (fault, Severity::Error, ""),
         };
-        let mut finding = fault.describe(name, port, backend, host);
-        if *fault == Fault::Refused && backend.is_pod && *stands_out {
-            "other Pods listen there: read this one's log, and add a readiness probe"
-                .clone_into(&mut finding.remedy);
-        }
-        finding.message += consequence;
-        Some(finding.with_severity(severity))
+        Some(rated)
     }
 }
 
@@ -203,7 +246,9 @@ pub(super) fn traffic_finding(
     };
 
     let mut fix = fix.to_owned();
-    if let (Traffic::Incomplete(_), Some((namespace, name))) = (traffic, name.split_once('/')) {
+    if matches!(traffic, Traffic::Incomplete(_))
+        && let Some((namespace, name)) = name.split_once('/')
+    {
         fix += ". Or let kube-proxy reply through the owner: ";
         fix += &announce_only_command(namespace, name);
     }

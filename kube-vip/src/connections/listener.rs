@@ -42,8 +42,9 @@ pub(super) async fn probe(
     backend: Backend,
     is_suspect: bool,
 ) -> Result<(), Fault> {
-    let sysctl = forwarding::disabled(inputs, port.address().ip());
-    if let Some(fault) = sysctl.filter(|_| forwarding::is_forwarded(&backend)) {
+    if let Some(fault) = forwarding::disabled(inputs, port.address().ip())
+        && forwarding::is_forwarded(&backend)
+    {
         return Err(fault);
     }
 
@@ -64,12 +65,13 @@ pub(super) async fn probe(
         Port::Tcp(_) => tcp(backend.address, None, is_urgent).await,
         Port::Udp(_) => udp(backend.address, is_suspect).await,
     };
+
     let Err(error) = result else { return Ok(()) };
     match error.raw_os_error() {
         Some(libc::ECONNREFUSED) => Err(Fault::Refused),
         // The errors of a missing, unreachable, blackhole and prohibit route.
         Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL | libc::EACCES)
-            if forwarding::source_for(backend.address.ip()).is_none() =>
+            if !forwarding::has_route(backend.address.ip()) =>
         {
             Err(Fault::NoRoute)
         }
@@ -114,21 +116,29 @@ pub(super) async fn behind_proxy(
     verdict: Verdict,
 ) -> Evidence {
     const SAMPLES: usize = 4;
+
     if verdict == Verdict::Fails(Fault::NoProxy) && accepts_connection(port.address()).await {
         // The proxy works outside netfilter.
         return Verdict::Listens.into();
     }
+
     let uses_proxy = backend.route == Route::Proxy || matches!(verdict, Verdict::NeedsProxy(_));
     if !uses_proxy || port.is_udp() || inputs.has_local_policy(port) {
         return verdict.into();
     }
-    let remote =
-        inputs.backends(port).into_values().filter(|it| it.is_pod && it.route == Route::Peer);
+
+    let remote = inputs
+        .backends(port)
+        .into_values()
+        .filter(|other| other.is_pod && other.route == Route::Peer);
     let by_node: BTreeMap<_, _> = remote.rev().map(|pod| (pod.node, pod.address)).collect();
-    let unrouted = by_node.values().find(|pod| forwarding::source_for(pod.ip()).is_none());
-    if let Some(pod) = unrouted.filter(|_| verdict.failure().is_none()) {
+    let unrouted = by_node.values().find(|pod| !forwarding::has_route(pod.ip()));
+    if let Some(pod) = unrouted
+        && verdict.failure().is_none()
+    {
         return Verdict::Fails(Fault::NoRouteTo(pod.ip())).into();
     }
+
     let probes: Vec<_> = by_node.values().take(SAMPLES).map(|pod| tcp(*pod, None, false)).collect();
     let results = by_node.into_values().zip(join_all(probes).await);
     let silent = results.filter(|(_, result)| is_silent(result));
@@ -138,27 +148,33 @@ pub(super) async fn behind_proxy(
 /// `is_urgent`: the first refusal is final.
 async fn tcp(address: SocketAddr, source: Option<IpAddr>, is_urgent: bool) -> io::Result<()> {
     let start = Instant::now();
-    let attempt = |number: u32| async move {
-        sleep(SPACING * number).await;
-        // Each attempt has its own timeout, so that a pause of this process fails none that has not begun.
-        let result =
-            timeout(TCP_TIMEOUT.saturating_sub(SPACING * number), half_open(address, source)).await;
-        result.unwrap_or_else(|_| Err(io::Error::from_raw_os_error(libc::ETIMEDOUT)))
-    };
-    let mut attempts: FuturesUnordered<_> = (0..ATTEMPTS).map(attempt).collect();
-    let mut first = Ok(());
+    let mut attempts: FuturesUnordered<_> =
+        (0..ATTEMPTS).map(|number| tcp_attempt(address, source, number)).collect();
+
+    let mut first_error = None;
     while let Some(result) = attempts.next().await {
         let Err(error) = result else { return Ok(()) };
         if is_urgent && error.kind() == io::ErrorKind::ConnectionRefused {
             return Err(error);
         }
-        first = first.and(Err(error));
+        first_error.get_or_insert(error);
     }
-    if first.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+
+    let Some(error) = first_error else { return Ok(()) };
+    if error.kind() == io::ErrorKind::ConnectionRefused {
         sleep_until(start + REFUSAL_TIME).await;
-        return attempt(0).await;
+        return tcp_attempt(address, source, 0).await;
     }
-    first
+    Err(error)
+}
+
+async fn tcp_attempt(address: SocketAddr, source: Option<IpAddr>, number: u32) -> io::Result<()> {
+    let delay = SPACING * number;
+    sleep(delay).await;
+
+    // Each attempt has its own timeout, so that a pause of this process fails none that has not begun.
+    let result = timeout(TCP_TIMEOUT.saturating_sub(delay), half_open(address, source)).await;
+    result.unwrap_or_else(|_| Err(io::Error::from_raw_os_error(libc::ETIMEDOUT)))
 }
 
 /// Sends empty datagrams. Only an ICMP error is a failure.
@@ -166,6 +182,7 @@ async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
     if is_suspect {
         sleep(REFUSAL_TIME).await;
     }
+
     let socket = UdpSocket::bind(forwarding::unspecified(address.ip())).await?;
     let options = SockRef::from(&socket);
     // As for health checks, the balancers leave these packets alone.
@@ -177,6 +194,7 @@ async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
         options.set_unicast_hops_v6(PROBE_TTL.into())?;
         setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?;
     }
+
     socket.connect(address).await?;
     let end = Instant::now() + if is_suspect { UDP_TIMEOUT } else { REPLY_TIMEOUT };
     while Instant::now() < end {
@@ -186,5 +204,6 @@ async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
             break;
         }
     }
+
     socket.take_error()?.map_or(Ok(()), Err)
 }

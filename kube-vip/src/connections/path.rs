@@ -61,6 +61,24 @@ impl Case<'_> {
             _ => Verdict::Fails(fault),
         }
     }
+
+    /// The verdict if the last real client has passed where the stand-ins have not.
+    fn allow_list_verdict(&self, fates: &[Fate]) -> Option<Verdict> {
+        let (Verdict::Fails(fault) | Verdict::Restricted(fault)) = &self.verdict else {
+            return None;
+        };
+        fates.iter().any(has_passed).then(|| Verdict::AllowList(fault.clone()))
+    }
+
+    /// The verdict if an attempt through the service proxy has reached the backend.
+    fn proxy_verdict(&self, fates: &[Fate]) -> Option<Verdict> {
+        let fault = self.verdict.failure()?;
+        let has_arrived = fates.iter().any(|fate| match fate {
+            Fate::Answered(to, _) | Fate::Passed(to) => *to == self.backend.address,
+            _ => false,
+        });
+        has_arrived.then(|| Verdict::NeedsProxy(fault.clone()))
+    }
 }
 
 /// Traces connections to this host's own servers, and returns the rule that stops each, if any. Blocks.
@@ -69,11 +87,15 @@ pub(crate) fn trace_servers(
     links: &Links,
     ports: &[Port],
 ) -> Result<Vec<Option<Condition>>> {
-    let server = |port: &Port| {
-        (*port, Backend { address: port.address(), node: None, route: Route::Local, is_pod: false })
-    };
-    let servers: Vec<_> = ports.iter().map(server).collect();
+    let mut servers = Vec::new();
+    for &port in ports {
+        let server =
+            Backend { address: port.address(), node: None, route: Route::Local, is_pod: false };
+        servers.push((port, server));
+    }
+
     let verdicts = Tracer { inputs, links, counters: None }.judge(&servers)?;
+
     let findings = servers.iter().zip(verdicts).map(|((port, server), verdict)| {
         let (fault, severity) = match verdict {
             Verdict::Fails(fault) => (fault, Severity::Error),
@@ -88,80 +110,78 @@ pub(crate) fn trace_servers(
 impl Tracer<'_> {
     /// Returns a verdict for each backend. Blocks.
     pub(super) fn judge(&self, backends: &[(Port, Backend)]) -> Result<Vec<Verdict>> {
-        let mut cases: Vec<_> = backends.iter().map(|(port, it)| self.case(*port, *it)).collect();
-        let is_blocked =
-            |case: &Case<'_>| matches!(case.verdict, Verdict::Fails(Fault::Firewall(_)));
+        let mut cases: Vec<_> =
+            backends.iter().map(|(port, backend)| self.case(*port, *backend)).collect();
+
         self.trace_round(
             &mut cases,
-            |case| {
-                let attempts =
-                    |client: &IpAddr| vec![self.direct(case, *client); case.attempts_per_client()];
-                case.clients.iter().flat_map(attempts).collect()
-            },
-            |case, fates| {
-                let worst = |all: &[Fate]| {
-                    all.iter()
-                        .min_by_key(|fate| {
-                            (!matches!(fate, Fate::Dropped { .. }), has_passed(fate))
-                        })
-                        .cloned()
-                };
-                let fates: Vec<_> =
-                    fates.chunks(case.attempts_per_client()).filter_map(worst).collect();
-                case.is_lost = !fates.iter().any(has_passed)
-                    && matches!(fates.first(), Some(Fate::Lost(to)) if case.is_forwarded(*to));
-                Some(match (case.backend.route, self.verdict(case, &fates)) {
-                    (_, Verdict::Fails(fault)) => case.failure(fault),
-                    (Route::Translated, _) => Verdict::Listens,
-                    (_, verdict) => verdict,
-                })
-            },
+            |case| self.stand_in_attempts(case),
+            |case, fates| Some(self.judge_stand_ins(case, fates)),
         )?;
-        for v4 in [true, false] {
-            self.inspect_legacy_rules(&mut cases, v4)?;
+        for is_ipv4 in [true, false] {
+            self.inspect_legacy_rules(&mut cases, is_ipv4)?;
         }
+
         // A firewall may admit only the real clients.
         self.trace_round(
             &mut cases,
-            |case| {
-                let counters = self.counters.filter(|_| {
-                    case.verdict.failure().is_some()
-                        || matches!(case.verdict, Verdict::Restricted(Fault::Firewall(_)))
-                });
-                let client = counters.and_then(|it| it.last_client(case.backend.address));
-                client.map(|client| self.direct(case, client)).into_iter().collect()
-            },
-            |case, fates| match &case.verdict {
-                Verdict::Fails(fault) | Verdict::Restricted(fault)
-                    if fates.iter().any(has_passed) =>
-                {
-                    Some(Verdict::AllowList(fault.clone()))
-                }
-                _ => None,
-            },
+            |case| self.last_client_attempts(case),
+            |case, fates| case.allow_list_verdict(fates),
         )?;
+
         // Filter chains see the same addresses on both paths, so no NetworkPolicy tells them apart.
         self.trace_round(
             &mut cases,
-            |case| if is_blocked(case) { self.through_proxy(case) } else { Vec::new() },
-            |case, fates| {
-                let reaches = |fate: &Fate| {
-                    matches!(fate, Fate::Answered(to, _) | Fate::Passed(to) if *to == case.backend.address)
-                };
-                let fault = case.verdict.failure().filter(|_| fates.iter().any(reaches));
-                fault.cloned().map(Verdict::NeedsProxy)
-            },
+            |case| self.proxy_attempts(case),
+            |case, fates| case.proxy_verdict(fates),
         )?;
+
         Ok(cases.into_iter().map(|case| case.verdict).collect())
     }
 
+    fn stand_in_attempts(&self, case: &Case<'_>) -> Vec<Attempt> {
+        let mut attempts = Vec::new();
+        for client in &case.clients {
+            attempts.extend(vec![self.direct(case, *client); case.attempts_per_client()]);
+        }
+        attempts
+    }
+
+    /// Returns the verdict of the first round, and records whether its attempts were lost.
+    fn judge_stand_ins(&self, case: &mut Case<'_>, fates: &[Fate]) -> Verdict {
+        let fates: Vec<_> =
+            fates.chunks(case.attempts_per_client()).filter_map(worst_fate).collect();
+        case.is_lost = !fates.iter().any(has_passed)
+            && matches!(fates.first(), Some(Fate::Lost(to)) if case.is_forwarded(*to));
+
+        match self.verdict(case, &fates) {
+            Verdict::Fails(fault) => case.failure(fault),
+            _ if case.backend.route == Route::Translated => Verdict::Listens,
+            verdict => verdict,
+        }
+    }
+
+    /// An attempt from the last real client, if the stand-ins were stopped.
+    fn last_client_attempts(&self, case: &Case<'_>) -> Vec<Attempt> {
+        let is_stopped = case.verdict.failure().is_some()
+            || matches!(case.verdict, Verdict::Restricted(Fault::Firewall(_)));
+
+        if is_stopped
+            && let Some(counters) = self.counters
+            && let Some(client) = counters.last_client(case.backend.address)
+        {
+            return vec![self.direct(case, client)];
+        }
+        Vec::new()
+    }
+
     /// Repeats the attempts that were lost in forwarding, to see whether legacy iptables counts them.
-    fn inspect_legacy_rules(&self, cases: &mut [Case<'_>], v4: bool) -> Result<()> {
+    fn inspect_legacy_rules(&self, cases: &mut [Case<'_>], is_ipv4: bool) -> Result<()> {
         let mut lost_cases = Vec::new();
         let mut attempts = Vec::new();
         for case in cases {
             if case.is_lost
-                && case.backend.address.is_ipv4() == v4
+                && case.backend.address.is_ipv4() == is_ipv4
                 && let Some(client) = case.clients.first()
             {
                 attempts.push(self.direct(case, *client));
@@ -172,7 +192,7 @@ impl Tracer<'_> {
             return Ok(());
         }
 
-        let is_dropped = legacy_forward::drops_burst(v4, |size| {
+        let is_dropped = legacy_forward::drops_burst(is_ipv4, |size| {
             let burst = attempts.repeat(size.div_ceil(attempts.len()));
             trace::run(&trace_table(&self.inputs.config.instance), &burst, &[])?;
             Ok(burst.len())
@@ -180,7 +200,7 @@ impl Tracer<'_> {
 
         if is_dropped {
             for case in lost_cases {
-                let rule = Rule::legacy(legacy_forward::CHAIN, v4);
+                let rule = Rule::legacy(legacy_forward::CHAIN, is_ipv4);
                 case.verdict = case.failure(Fault::Firewall(rule));
             }
         }
@@ -197,8 +217,10 @@ impl Tracer<'_> {
         let attempts: Vec<_> = cases.iter().map(attempts).collect();
         let local = cases.iter().filter(|case| case.backend.route == Route::Local);
         let local: Vec<_> = local.map(|case| case.backend.address.ip()).collect();
+
         let table = trace_table(&self.inputs.config.instance);
         let mut fates = trace::run(&table, &attempts.concat(), &local)?.into_iter();
+
         for (case, attempts) in cases.iter_mut().zip(&attempts) {
             let fates: Vec<_> = fates.by_ref().take(attempts.len()).collect();
             if let Some(verdict) = revise(case, &fates) {
@@ -209,11 +231,13 @@ impl Tracer<'_> {
     }
 
     fn case(&self, port: Port, backend: Backend) -> Case<'_> {
-        let (config, vip) = (&self.inputs.config, port.address().ip());
+        let config = &self.inputs.config;
+        let vip = port.address().ip();
         let names = config.interface_of(&vip).into_iter().chain(config.interfaces());
         let mut uplinks = names.filter_map(|name| self.links.get_key_value(name));
         let uplink =
             uplinks.find(|(_, link)| link.mac != Mac::default() && config.wireguard.is_none());
+
         let clients = uplink.map(|(_, link)| self.clients(port, link)).unwrap_or_default();
         Case { port, backend, uplink, clients, verdict: Verdict::Listens, is_lost: false }
     }
@@ -227,26 +251,38 @@ impl Tracer<'_> {
 
     /// A client on the link and one behind a router, or else two from the source ranges.
     fn clients(&self, port: Port, uplink: &Link) -> Vec<IpAddr> {
-        let is_usable = |client: &IpAddr| {
-            client.is_ipv4() == port.address().is_ipv4()
-                && !self.inputs.config.vips.contains(client)
-                && forwarding::source_for(*client).is_some_and(|own| own != *client)
-        };
-        let host_of = |network: &IpNet| network.hosts().rev().take(8).find(is_usable);
-        let networks =
-            uplink.addresses.iter().filter(|it| is_network(it) && !is_link_local(it.addr()));
-        let remote = [REMOTE4, REMOTE6].into_iter().filter(is_usable);
-        let usual = networks.filter_map(host_of).take(1).chain(remote);
+        let networks = uplink
+            .addresses
+            .iter()
+            .filter(|address| is_network(address) && !is_link_local(address.addr()));
+        let on_link = networks.filter_map(|network| self.client_in(port, network)).take(1);
+        let remote =
+            [REMOTE4, REMOTE6].into_iter().filter(|client| self.is_usable_client(port, *client));
+        let usual = on_link.chain(remote);
         let Some(ranges) = self.source_ranges(port) else { return usual.collect() };
+
         let admitted = usual.filter(|client| ranges.iter().any(|range| range.contains(client)));
-        admitted.chain(ranges.iter().take(8).filter_map(host_of)).take(2).collect()
+        let from_ranges = ranges.iter().take(8).filter_map(|range| self.client_in(port, range));
+        admitted.chain(from_ranges).take(2).collect()
+    }
+
+    fn client_in(&self, port: Port, network: &IpNet) -> Option<IpAddr> {
+        network.hosts().rev().take(8).find(|client| self.is_usable_client(port, *client))
+    }
+
+    fn is_usable_client(&self, port: Port, client: IpAddr) -> bool {
+        client.is_ipv4() == port.address().is_ipv4()
+            && !self.inputs.config.vips.contains(&client)
+            && forwarding::source_for(client).is_some_and(|own| own != client)
     }
 
     /// A packet as the balancer passes it to the kernel.
     fn direct(&self, case: &Case<'_>, client: IpAddr) -> Attempt {
         let protocol = if case.port.is_udp() { Port::Udp } else { Port::Tcp };
-        let uplink = case.uplink.filter(|_| self.inputs.has_programs);
-        let uplink = uplink.map(|(_, link)| (link.index, link.mac));
+        let uplink = match case.uplink {
+            Some((_, link)) if self.inputs.has_programs => Some((link.index, link.mac)),
+            _ => None,
+        };
 
         if case.backend.route == Route::Local && self.inputs.uses_netfilter(case.port) {
             let label = Some(label_of(case.backend.address));
@@ -255,15 +291,17 @@ impl Tracer<'_> {
         Attempt { client, destination: protocol(case.backend.address), uplink, label: None }
     }
 
-    fn through_proxy(&self, case: &Case<'_>) -> Vec<Attempt> {
-        let client =
-            case.clients.first().filter(|_| self.inputs.has_service_proxy && case.backend.is_pod);
-        let Some(client) = client else { return Vec::new() };
+    /// Attempts through the service proxy, for a Pod that a firewall blocks.
+    fn proxy_attempts(&self, case: &Case<'_>) -> Vec<Attempt> {
+        let is_blocked = matches!(case.verdict, Verdict::Fails(Fault::Firewall(_)));
+        if !is_blocked || !self.inputs.has_service_proxy || !case.backend.is_pod {
+            return Vec::new();
+        }
+        let Some(client) = case.clients.first() else { return Vec::new() };
+
+        let attempt = Attempt { destination: case.port, label: None, ..self.direct(case, *client) };
         let count = ATTEMPTS_PER_POD * self.inputs.backends(case.port).len();
-        vec![
-            Attempt { destination: case.port, label: None, ..self.direct(case, *client) };
-            count.min(MAX_PROXY_ATTEMPTS)
-        ]
+        vec![attempt; count.min(MAX_PROXY_ATTEMPTS)]
     }
 
     fn verdict(&self, case: &Case<'_>, fates: &[Fate]) -> Verdict {
@@ -271,38 +309,51 @@ impl Tracer<'_> {
         if fates.iter().any(has_passed) {
             return self.remote_fault(case, fates).map_or(Verdict::Works, Verdict::OnLinkOnly);
         }
+
         match fates.first() {
             Some(Fate::Dropped { table, chain, .. }) if is_managed(&table.name, chain) => {
-                match is_proxy {
-                    true => Verdict::Listens,
-                    false => Verdict::Restricted(Fault::Policy),
+                if is_proxy {
+                    Verdict::Listens
+                } else {
+                    Verdict::Restricted(Fault::Policy)
                 }
             }
             Some(Fate::Dropped { table, chain, rule, is_reply }) => {
                 let packets = if *is_reply { Packets::Replies } else { Packets::All };
                 let fault = Fault::Firewall(Rule::new(table, chain, *rule, packets));
-                match self.may_admit_clients(case, table, *rule) {
-                    true => Verdict::Restricted(fault),
-                    false => Verdict::Fails(fault),
+                if self.may_admit_clients(case, table, *rule) {
+                    Verdict::Restricted(fault)
+                } else {
+                    Verdict::Fails(fault)
                 }
             }
-            Some(Fate::Reset(from)) if is_proxy && *from == case.backend.address => self
-                .inputs
-                .service(case.port)
-                .map_or(Verdict::Listens, |_| Verdict::Fails(Fault::NoProxy)),
-            Some(Fate::Lost(destination)) => {
-                match forwarding::disabled(self.inputs, case.port.address().ip()) {
-                    Some(sysctl) if case.is_forwarded(*destination) => Verdict::Fails(sysctl),
-                    // `rp_filter` may drop what arrives on `lo`, and IPVS takes packets out of the chains.
-                    _ if is_proxy || !self.inputs.has_programs => Verdict::Listens,
-                    _ if self.may_have_policy(case) => Verdict::Restricted(Fault::Lost),
-                    _ => Verdict::Fails(Fault::Lost),
-                }
+            Some(Fate::Reset(from)) if is_proxy && *from == case.backend.address => {
+                let is_service = self.inputs.service(case.port).is_some();
+                if is_service { Verdict::Fails(Fault::NoProxy) } else { Verdict::Listens }
             }
+            Some(Fate::Lost(destination)) => self.lost_verdict(case, *destination),
             Some(Fate::Queued | Fate::Unanswered | Fate::Reset(_)) if !is_proxy => {
                 Verdict::Restricted(Fault::Policy)
             }
             _ => Verdict::Listens,
+        }
+    }
+
+    /// The verdict for an attempt that vanished on its way to `destination`.
+    fn lost_verdict(&self, case: &Case<'_>, destination: IpAddr) -> Verdict {
+        if let Some(sysctl) = forwarding::disabled(self.inputs, case.port.address().ip())
+            && case.is_forwarded(destination)
+        {
+            return Verdict::Fails(sysctl);
+        }
+
+        // `rp_filter` may drop what arrives on `lo`, and IPVS takes packets out of the chains.
+        if case.backend.route == Route::Proxy || !self.inputs.has_programs {
+            Verdict::Listens
+        } else if self.may_have_policy(case) {
+            Verdict::Restricted(Fault::Lost)
+        } else {
+            Verdict::Fails(Fault::Lost)
         }
     }
 
@@ -314,21 +365,21 @@ impl Tracer<'_> {
     /// Whether a drop may be an allow list or a NetworkPolicy of an unknown plugin, or due to the probe's arrival on `lo`.
     fn may_admit_clients(&self, case: &Case<'_>, table: &ListedTable, handle: Option<u64>) -> bool {
         let may_have_policy = self.may_have_policy(case);
-        let mut may_admit = false;
         // With source ranges, the stand-ins are among the intended clients.
         let may_have_allow_list = self.source_ranges(case.port).is_none();
-        let elements = |set: &str| {
-            Filter::open().and_then(|filter| filter.set(table, set)).unwrap_or_default().into()
-        };
-        let inspect = |rule: ListedRule<'_>| {
-            may_admit |= may_have_allow_list
+        let Ok(filter) = Filter::open() else { return true };
+
+        let mut may_admit = false;
+        let listing = filter.rules(table, |rule: ListedRule<'_>| {
+            let is_allow_list = may_have_allow_list
                 && !is_managed(&table.name, rule.chain)
-                && self.selects_clients(case, &parse_rule(rule.expressions, elements).selector);
-            may_admit |= may_have_policy && Some(rule.handle) == handle && rule.is_conditional()
-                || !self.inputs.has_programs
-                    && case.uplink.is_some_and(|(name, _)| rule.names(name));
-        };
-        Filter::open().and_then(|filter| filter.rules(table, inspect)).is_err() || may_admit
+                && self.selects_clients(case, &selector_of(table, &rule));
+            let is_policy = may_have_policy && Some(rule.handle) == handle && rule.is_conditional();
+            let needs_uplink =
+                !self.inputs.has_programs && case.uplink.is_some_and(|(name, _)| rule.names(name));
+            may_admit |= is_allow_list || is_policy || needs_uplink;
+        });
+        listing.is_err() || may_admit
     }
 
     /// Whether a rule decides by the source address who reaches the backend.
@@ -348,15 +399,16 @@ impl Tracer<'_> {
             }
         }
 
-        let names = |port: u16| rule.ports().any(|range| range.contains(&port));
-        names(case.backend.address.port())
-            || (names(case.port.address().port()) && self.inputs.uses_netfilter(case.port))
+        let names_port = |port: u16| rule.ports().any(|range| range.contains(&port));
+        names_port(case.backend.address.port())
+            || (names_port(case.port.address().port()) && self.inputs.uses_netfilter(case.port))
     }
 
     fn remote_fault(&self, case: &Case<'_>, fates: &[Fate]) -> Option<Fault> {
         if case.backend.route != Route::Local || self.source_ranges(case.port).is_some() {
             return None;
         }
+
         let mut all = case.clients.iter().zip(fates);
         match all.find(|(client, _)| [REMOTE4, REMOTE6].contains(client)) {
             None => Some(Fault::NoDefaultRoute),
@@ -377,6 +429,22 @@ impl Tracer<'_> {
             Some(_) => None,
         }
     }
+}
+
+/// Parses a rule, with the elements of the sets that it names.
+fn selector_of(table: &ListedTable, rule: &ListedRule<'_>) -> Selector {
+    let parsed = parse_rule(rule.expressions, |set: &str| {
+        let elements = Filter::open().and_then(|filter| filter.set(table, set));
+        elements.unwrap_or_default().into()
+    });
+    parsed.selector
+}
+
+/// The first drop, or else the first attempt that has not passed, or else the first one.
+fn worst_fate(fates: &[Fate]) -> Option<Fate> {
+    let dropped = fates.iter().find(|fate| matches!(fate, Fate::Dropped { .. }));
+    let stopped = fates.iter().find(|fate| !has_passed(fate));
+    dropped.or(stopped).or(fates.first()).cloned()
 }
 
 fn has_passed(fate: &Fate) -> bool {

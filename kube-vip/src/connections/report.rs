@@ -157,7 +157,8 @@ impl Port {
 
 impl fmt::Display for Port {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address(), self.key().2.name())
+        let (_, _, protocol) = self.key();
+        write!(f, "{}/{}", self.address(), protocol.name())
     }
 }
 
@@ -180,8 +181,9 @@ impl Report {
             if HEADER + json.len() <= MAX_APP_MESSAGE || self.verdicts.is_empty() {
                 return json;
             }
+
             self.verdicts.truncate(self.verdicts.len() * 3 / 4);
-            self.alarms.retain(|port| self.verdicts.iter().any(|(target, _)| target.0 == *port));
+            self.alarms.retain(|alarm| self.verdicts.iter().any(|((port, _), _)| port == alarm));
         }
     }
 }

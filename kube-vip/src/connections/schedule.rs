@@ -83,7 +83,8 @@ impl<T: PartialEq> Probe<T> {
         if self.result.replace(result) != self.result {
             self.changed = now;
         }
-        (self.phase, self.finished) = (Phase::Idle, now);
+        self.phase = Phase::Idle;
+        self.finished = now;
     }
 
     fn backoff(&self, least: Duration) -> Duration {
@@ -125,19 +126,63 @@ struct Delivery {
 }
 
 impl Entry {
+    fn new(backend: Backend, now: Instant) -> Self {
+        Self {
+            backend,
+            expires: now,
+            affects_clients: false,
+            alarm_ends: now + ALARM_LIFETIME,
+            has_refused: false,
+            is_urgent: false,
+            has_answered: true,
+            listener: Probe::new(now),
+            path: Probe::new(now),
+            awaits_confirmation: false,
+            delivery: None,
+            traffic: None,
+        }
+    }
+
+    /// Extends the entry's life, and notes what `reason` says about the backend's clients.
+    fn record_reason(&mut self, reason: Reason, now: Instant) {
+        let is_suspect = matches!(reason, Reason::Counts(_));
+        let lifetime = if is_suspect { MEMORY } else { LINGER };
+        self.expires = self.expires.max(now + lifetime);
+
+        match reason {
+            Reason::Counts(sign) => {
+                self.alarm_ends = now + ALARM_LIFETIME;
+                self.affects_clients = true;
+                self.has_refused |= sign == Sign::Refuses;
+                if sign == Sign::Withheld {
+                    self.is_urgent = true;
+                } else {
+                    self.has_answered = false;
+                }
+            }
+            Reason::Alarm { .. } => self.affects_clients |= now < self.alarm_ends,
+            Reason::Forwarding | Reason::Request(_) => {}
+        }
+    }
+
     fn evidence(&self) -> Option<Evidence> {
-        let path = self.path.result.clone();
-        let evidence = match &self.listener.result {
+        let evidence = match (&self.listener.result, &self.path.result) {
             // A rule that stops the host's own connections too is the more precise cause.
-            Some(Err(fault)) => path
-                .filter(|it| {
-                    !self.backend.is_pod && matches!(it.verdict, Verdict::Fails(Fault::Firewall(_)))
-                })
-                .unwrap_or_else(|| Verdict::Fails(fault.clone()).into()),
-            Some(Ok(())) => path.unwrap_or(Verdict::Listens.into()),
-            None => path.filter(|it| {
-                self.listener.phase == Phase::Idle || it.verdict.failure().is_some()
-            })?,
+            (Some(Err(_)), Some(path))
+                if !self.backend.is_pod
+                    && matches!(path.verdict, Verdict::Fails(Fault::Firewall(_))) =>
+            {
+                path.clone()
+            }
+            (Some(Err(fault)), _) => Verdict::Fails(fault.clone()).into(),
+            (Some(Ok(())), Some(path)) => path.clone(),
+            (Some(Ok(())), None) => Verdict::Listens.into(),
+            (None, Some(path))
+                if self.listener.phase == Phase::Idle || path.verdict.failure().is_some() =>
+            {
+                path.clone()
+            }
+            (None, _) => return None,
         };
         Some(Evidence { traffic: self.traffic.or(evidence.traffic), ..evidence })
     }
@@ -190,14 +235,17 @@ impl Entry {
     }
 
     fn may_trace(&self) -> bool {
+        if self.listener.phase != Phase::Idle {
+            return false;
+        }
+
         let listens = !matches!(self.listener.result, Some(Err(_)));
-        self.listener.phase == Phase::Idle
-            && match self.backend.route {
-                Route::Local => listens || !self.backend.is_pod,
-                Route::Translated => listens && self.backend.is_pod,
-                Route::Proxy => true,
-                Route::Nat | Route::Peer => false,
-            }
+        match self.backend.route {
+            Route::Local => listens || !self.backend.is_pod,
+            Route::Translated => listens && self.backend.is_pod,
+            Route::Proxy => true,
+            Route::Nat | Route::Peer => false,
+        }
     }
 }
 
@@ -233,21 +281,10 @@ impl Schedule {
         if self.get(port, &backend).is_none() && self.is_full(port) {
             return true;
         }
-        let entry = self.0.entry((port, backend.address)).or_insert_with(|| Entry {
-            backend,
-            expires: now,
-            affects_clients: false,
-            alarm_ends: now + ALARM_LIFETIME,
-            has_refused: false,
-            is_urgent: false,
-            has_answered: true,
-            listener: Probe::new(now),
-            path: Probe::new(now),
-            awaits_confirmation: false,
-            delivery: None,
-            traffic: None,
-        });
-        let (listener, path) = match reason {
+        let entry =
+            self.0.entry((port, backend.address)).or_insert_with(|| Entry::new(backend, now));
+
+        let (max_listener_age, max_path_age) = match reason {
             // A datagram needs no reply, and an empty one would only disturb the server.
             Reason::Counts(Sign::Ignores) if port.is_udp() => {
                 (None, Some(entry.path.backoff(TRACE_INTERVAL)))
@@ -265,24 +302,16 @@ impl Schedule {
             Reason::Forwarding => (Some(Duration::MAX), Some(MAX_INTERVAL)),
             Reason::Request(since) => (Some(now - since), Some(now - since)),
         };
-        if let Some(max_age) = listener.filter(|_| backend.route != Route::Proxy) {
+        if let Some(max_age) = max_listener_age
+            && backend.route != Route::Proxy
+        {
             entry.listener.refresh(max_age, now);
         }
-        if let Some(max_age) = path {
+        if let Some(max_age) = max_path_age {
             entry.path.refresh(max_age, now);
         }
-        let is_suspect = matches!(reason, Reason::Counts(_));
-        entry.expires = entry.expires.max(now + if is_suspect { MEMORY } else { LINGER });
-        if is_suspect {
-            entry.alarm_ends = now + ALARM_LIFETIME;
-        }
-        let is_witness = matches!(reason, Reason::Alarm { .. }) && now < entry.alarm_ends;
-        entry.affects_clients |= is_suspect || is_witness;
+        entry.record_reason(reason, now);
 
-        let is_withheld = reason == Reason::Counts(Sign::Withheld);
-        entry.is_urgent |= is_withheld;
-        entry.has_answered &= !is_suspect || is_withheld;
-        entry.has_refused |= reason == Reason::Counts(Sign::Refuses);
         match reason {
             Reason::Request(since) if entry.is_alarm() => since <= entry.failure_time(),
             _ => !entry.is_pending() || entry.is_alarm(),
@@ -290,14 +319,15 @@ impl Schedule {
     }
 
     fn is_full(&self, port: Port) -> bool {
-        let of_port = self.0.keys().filter(|target| target.0 == port);
+        let of_port = self.0.keys().filter(|(other, _)| *other == port);
         self.0.len() >= MAX_BACKENDS || of_port.count() >= MAX_BACKENDS_PER_PORT
     }
 
     /// Withdraws the failures of backends that answer clients, which is better evidence than a probe.
     pub(super) fn clear_failures(&mut self, answers: impl Fn(Target) -> bool, now: Instant) {
         for (_, entry) in self.0.iter_mut().filter(|(target, _)| answers(**target)) {
-            (entry.has_refused, entry.has_answered) = (false, true);
+            entry.has_refused = false;
+            entry.has_answered = true;
             entry.listener.finish(Ok(()), now);
             entry.path.result.take_if(|evidence| {
                 evidence.rejects_clients() || matches!(evidence.verdict, Verdict::Fails(_))
@@ -361,10 +391,12 @@ impl Schedule {
         let ports: BTreeSet<Port> = self.entries().map(|(port, _)| port).collect();
         self.forget_outdated_traces(inputs, &ports, now);
 
-        let own = ports.into_iter().flat_map(|port| {
-            inputs.own_backends(port).map(move |backend| ((port, backend.address), backend))
-        });
-        let own: BTreeMap<Target, Backend> = own.collect();
+        let mut own = BTreeMap::new();
+        for port in ports {
+            for backend in inputs.own_backends(port) {
+                own.insert((port, backend.address), backend);
+            }
+        }
         self.0.retain(|target, entry| {
             own.get(target) == Some(&entry.backend) && (now < entry.expires || entry.is_alarm())
         });
@@ -402,37 +434,43 @@ impl Schedule {
 
     /// Starts up to `limit` probes of listeners, first ones first. Each comes with whether it is expected to fail.
     pub(super) fn start_listeners(&mut self, limit: usize) -> Vec<(Port, Backend, bool)> {
-        let order = |entry: &Entry| match entry.listener.phase {
+        let due = self.due(limit, |entry| match entry.listener.phase {
             Phase::Due(since) => Some((entry.listener.result.is_some(), since)),
             _ => None,
-        };
-        let start = |(port, entry): (Port, &mut Entry)| {
+        });
+
+        let mut started = Vec::new();
+        for (port, entry) in due {
             entry.listener.phase = Phase::Running;
             entry.is_urgent = false;
+            let has_refused = std::mem::take(&mut entry.has_refused);
             let has_failed = matches!(entry.listener.result, Some(Err(_)));
-            (port, entry.backend, std::mem::take(&mut entry.has_refused) || has_failed)
-        };
-        self.due(order, limit).map(start).collect()
+            started.push((port, entry.backend, has_refused || has_failed));
+        }
+        started
     }
 
     pub(super) fn start_traces(&mut self, limit: usize, now: Instant) -> Vec<(Port, Backend)> {
-        let order = |entry: &Entry| match entry.path.phase {
+        let due = self.due(limit, |entry| match entry.path.phase {
             Phase::Due(since) if since <= now && entry.may_trace() => {
                 Some((entry.path.result.is_some(), since))
             }
             _ => None,
-        };
-        let start = |(port, entry): (Port, &mut Entry)| {
+        });
+
+        let mut started = Vec::new();
+        for (port, entry) in due {
             entry.path.phase = Phase::Running;
-            (port, entry.backend)
-        };
-        self.due(order, limit).map(start).collect()
+            started.push((port, entry.backend));
+        }
+        started
     }
 
+    /// The first `limit` entries by `order`, which is `None` for those that are not due.
     fn due<K: Ord>(
         &mut self,
-        order: impl Fn(&Entry) -> Option<K>,
         limit: usize,
+        order: impl Fn(&Entry) -> Option<K>,
     ) -> impl Iterator<Item = (Port, &mut Entry)> {
         let mut due: Vec<_> =
             self.0.iter_mut().filter(|(_, entry)| order(entry).is_some()).collect();
@@ -449,6 +487,7 @@ impl Schedule {
     ) -> bool {
         let entry = self.0.get_mut(&target).filter(|entry| entry.listener.phase == Phase::Running);
         let Some(entry) = entry else { return false };
+
         let has_recovered = result.is_ok() && matches!(entry.listener.result, Some(Err(_)));
         entry.listener.finish(result, now);
         if has_recovered {
@@ -492,12 +531,15 @@ impl Schedule {
     /// All verdicts. Frontends take turns, so that one of them cannot crowd the others out of a message.
     pub(super) fn verdicts(&self) -> Vec<(Target, Evidence)> {
         let mut turns = BTreeMap::<(Port, bool), usize>::new();
-        let ranked = self.0.iter().filter_map(|(target, entry)| {
-            let turn = turns.entry((target.0, entry.fails())).or_default();
+        let mut ranked = BTreeMap::new();
+        for (&(port, backend), entry) in &self.0 {
+            let turn = turns.entry((port, entry.fails())).or_default();
             *turn += 1;
-            Some(((*turn, *target), entry.evidence()?))
-        });
-        let ranked: BTreeMap<_, _> = ranked.collect();
+            if let Some(evidence) = entry.evidence() {
+                ranked.insert((*turn, (port, backend)), evidence);
+            }
+        }
+
         ranked.into_iter().map(|((_, target), verdict)| (target, verdict)).collect()
     }
 }

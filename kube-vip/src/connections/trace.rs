@@ -74,11 +74,19 @@ pub(super) enum Fate {
     Answered(SocketAddr, u32),
 }
 
+impl Fate {
+    /// Whether a later event may still change it.
+    fn is_open(&self) -> bool {
+        matches!(self, Self::Unseen | Self::Lost(_) | Self::Queued | Self::Unanswered)
+    }
+}
+
 /// Traces the attempts, and lets SYNs reach `backends`. Blocks.
 pub(super) fn run(table: &str, attempts: &[Attempt], backends: &[IpAddr]) -> Result<Vec<Fate>> {
     if attempts.is_empty() {
         return Ok(Vec::new());
     }
+
     let _table = TABLE_IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
     let random = RandomState::new().hash_one(0);
     let mut trace = Trace {
@@ -89,17 +97,22 @@ pub(super) fn run(table: &str, attempts: &[Attempt], backends: &[IpAddr]) -> Res
         fates: vec![Fate::Unseen; attempts.len()],
         packets: BTreeMap::new(),
     };
-    let (events, filter) = (TraceEvents::open()?, Filter::open()?);
+
+    let events = TraceEvents::open()?;
+    let filter = Filter::open()?;
     let mut socket = PacketSocket::open_fenced()?;
-    let (mut creation, mut removal) = (Batch::new(), Batch::new());
-    for (family, v4) in [(Family::Ipv4, true), (Family::Ipv6, false)] {
-        if attempts.iter().any(|attempt| attempt.client.is_ipv4() == v4) {
+
+    let mut creation = Batch::new();
+    let mut removal = Batch::new();
+    for (family, is_ipv4) in [(Family::Ipv4, true), (Family::Ipv6, false)] {
+        if attempts.iter().any(|attempt| attempt.client.is_ipv4() == is_ipv4) {
             let table = Table { family, name: table };
-            let backends = backends.iter().filter(|backend| backend.is_ipv4() == v4);
+            let backends = backends.iter().filter(|backend| backend.is_ipv4() == is_ipv4);
             add_rules(&mut creation, table, trace.number, backends);
             removal.delete_table(table);
         }
     }
+
     filter.change(creation)?;
     let result = trace.exchange(&events, &mut socket);
     filter.change(removal)?;
@@ -120,12 +133,12 @@ fn add_rules<'a>(
             Compare(One, Comparison::Equal, number),
         ]
     }
+
     let [number, next] = [number, number.wrapping_add(1)].map(u32::to_be_bytes);
-    let (syn, reply, datagram) = (
-        match_segment(&[TCP], 4, &number),
-        match_segment(&[TCP], 8, &next),
-        match_segment(&[UDP], 8, &number),
-    );
+    let syn = match_segment(&[TCP], 4, &number);
+    let reply = match_segment(&[TCP], 8, &next);
+    let datagram = match_segment(&[UDP], 8, &number);
+
     // A killed agent may have left the table.
     batch.add_table(table, false);
     batch.delete_table(table);
@@ -133,26 +146,32 @@ fn add_rules<'a>(
     for (chain, hook) in ENTRIES.into_iter().chain(EXITS) {
         batch.add_chain(table, chain, Some(hook));
     }
-    let mut add = |chain, packet: &[Expression<'_>], rest: &[Expression<'_>]| {
-        batch.add_rule(table, chain, &[packet, rest].concat());
-    };
+
     let [(input, _), (postrouting, _)] = EXITS;
     for backend in backends.copied().map(frames::octets) {
         let offset = if table.family == Family::Ipv4 { 16 } else { 24 };
         let destination = Expression::Packet { offset, length: backend.len() as u32, to: One };
-        add(
-            postrouting,
-            &syn,
-            &[destination, Compare(One, Comparison::Equal, &backend), Do(Verdict::Accept)],
-        );
+        let accept = [destination, Compare(One, Comparison::Equal, &backend), Do(Verdict::Accept)];
+        add_rule(batch, table, postrouting, &syn, &accept);
     }
-    add(input, &datagram, &[Do(Verdict::Drop)]);
+
+    add_rule(batch, table, input, &datagram, &[Do(Verdict::Drop)]);
     for packet in [syn, reply, datagram] {
-        add(postrouting, &packet, &[Do(Verdict::Drop)]);
+        add_rule(batch, table, postrouting, &packet, &[Do(Verdict::Drop)]);
         for (chain, _) in ENTRIES {
-            add(chain, &packet, &[Put(One, &[1]), SetTrace(One)]);
+            add_rule(batch, table, chain, &packet, &[Put(One, &[1]), SetTrace(One)]);
         }
     }
+}
+
+fn add_rule(
+    batch: &mut Batch,
+    table: Table<'_>,
+    chain: &str,
+    packet: &[Expression<'_>],
+    action: &[Expression<'_>],
+) {
+    batch.add_rule(table, chain, &[packet, action].concat());
 }
 
 struct Trace<'a> {
@@ -169,29 +188,36 @@ struct Trace<'a> {
 
 impl Trace<'_> {
     fn exchange(&mut self, events: &TraceEvents, socket: &mut PacketSocket) -> Result<()> {
-        // Someone else may be tracing all traffic.
-        const MAX_EVENTS: usize = 1024;
-        let read = |trace: &mut Self| -> Result<()> {
-            for _ in (0..MAX_EVENTS).take_while(|_| events.wait(Duration::ZERO)) {
-                events.receive()?.into_iter().for_each(|event| trace.record_event(event));
-            }
-            Ok(())
-        };
         for index in 0..self.attempts.len() {
             self.send(socket, index, SYN, self.number);
-            read(self)?;
+            self.read_events(events)?;
         }
+
         let end = Instant::now() + TIMEOUT;
-        let is_open = |fate: &Fate| {
-            matches!(fate, Fate::Unseen | Fate::Lost(_) | Fate::Queued | Fate::Unanswered)
-        };
-        while self.fates.iter().any(is_open) && Instant::now() < end {
+        while self.fates.iter().any(Fate::is_open) && Instant::now() < end {
             events.wait(end.saturating_duration_since(Instant::now()));
-            read(self)?;
+            self.read_events(events)?;
         }
+
         for (index, fate) in self.fates.iter().enumerate() {
             if matches!(fate, Fate::Answered(..) | Fate::Dropped { is_reply: true, .. }) {
                 self.send(socket, index, RST, self.number.wrapping_add(1));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the events that are waiting.
+    fn read_events(&mut self, events: &TraceEvents) -> Result<()> {
+        // Someone else may be tracing all traffic.
+        const MAX_EVENTS: usize = 1024;
+
+        for _ in 0..MAX_EVENTS {
+            if !events.wait(Duration::ZERO) {
+                break;
+            }
+            if let Some(event) = events.receive()? {
+                self.record_event(event);
             }
         }
         Ok(())
@@ -206,40 +232,61 @@ impl Trace<'_> {
         };
         let packet =
             frames::ip(client, destination.address().ip(), protocol, DEFAULT_TTL, &segment);
+
         let (interface, mac) = uplink.unwrap_or((LOOPBACK_INDEX, Mac::default()));
         let source = label.map_or(mac.0, kube_vip_common::label::to_mac);
         let frame = match uplink {
             Some(_) => [&mac.0[..], &source, &LOOPBACK_ETHERTYPE.to_be_bytes(), &packet].concat(),
             None => frames::ethernet(mac, mac, client.is_ipv4(), &packet),
         };
+
         // The egress program drops the original, which looks like an error.
         let _ = socket.send(interface, &frame);
     }
 
     fn index_of(&self, client: SocketAddr) -> Option<usize> {
-        let index = client.port().checked_sub(self.first_port)?.into();
-        self.attempts.get(index).filter(|it: &&Attempt| it.client == client.ip()).map(|_| index)
+        let index = usize::from(client.port().checked_sub(self.first_port)?);
+        let attempt = self.attempts.get(index)?;
+        (attempt.client == client.ip()).then_some(index)
     }
 
     fn record_event(&mut self, event: TraceEvent) {
         let TraceEvent { id, packet, table, chain, rule, is_dropped, is_queued } = event;
-        self.packets.extend(packet.map(|packet| (id, packet)));
+        if let Some(packet) = packet {
+            self.packets.insert(id, packet);
+        }
         let Some(packet) = self.packets.get(&id) else { return };
+
         let reply = self.index_of(packet.destination);
         let Some(index) = reply.or(self.index_of(packet.source)) else { return };
-        let (is_reply, is_own) = (reply.is_some(), table.name == self.table);
+        let is_reply = reply.is_some();
+        let is_own = table.name == self.table;
         let is_exit = is_own && EXITS.iter().any(|(name, _)| *name == chain);
-        let fate = &mut self.fates[index];
-        *fate = match (is_exit, is_reply) {
+
+        self.fates[index] = if is_exit {
+            fate_at_exit(packet, is_reply, is_dropped)
+        } else if is_dropped {
             // A `reject` sends its reset before the rule's event.
-            (false, _) if is_dropped => Fate::Dropped { table, chain, rule, is_reply },
-            (false, _) if is_queued => Fate::Queued,
-            (false, _) if is_own => Fate::Lost(packet.destination.ip()),
-            (false, _) => return,
-            (true, true) if packet.tcp_flags & RST != 0 => Fate::Reset(packet.source),
-            (true, true) => Fate::Answered(packet.source, packet.output_interface),
-            (true, false) if is_dropped => Fate::Passed(packet.destination),
-            (true, false) => Fate::Unanswered,
+            Fate::Dropped { table, chain, rule, is_reply }
+        } else if is_queued {
+            Fate::Queued
+        } else if is_own {
+            Fate::Lost(packet.destination.ip())
+        } else {
+            return;
         };
+    }
+}
+
+/// The fate of an attempt whose packet has reached one of the [`EXITS`].
+fn fate_at_exit(packet: &TracedPacket, is_reply: bool, is_dropped: bool) -> Fate {
+    if is_reply && packet.tcp_flags & RST != 0 {
+        Fate::Reset(packet.source)
+    } else if is_reply {
+        Fate::Answered(packet.source, packet.output_interface)
+    } else if is_dropped {
+        Fate::Passed(packet.destination)
+    } else {
+        Fate::Unanswered
     }
 }

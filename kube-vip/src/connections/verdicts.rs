@@ -35,7 +35,9 @@ impl Verdicts {
         let mut merged = Self::default();
         let mut backends = BTreeMap::new();
         for &(host, report) in &reports {
-            merged.faulty_nodes.extend(report.fault.clone().map(|fault| (host.to_owned(), fault)));
+            if let Some(fault) = &report.fault {
+                merged.faulty_nodes.insert(host.to_owned(), fault.clone());
+            }
             merged.has_working_peer |= report.forwards && host != inputs.host();
 
             for ((port, address), evidence) in &report.verdicts {
@@ -143,7 +145,9 @@ impl Verdicts {
             let returning = judgements.values().find(|judgement| {
                 judgement.evidence.verdict == Verdict::NeedsProxy(Fault::NoDefaultRoute)
             });
-            ports.extend(returning.map(|judgement| (*port, judgement.host.as_str())));
+            if let Some(judgement) = returning {
+                ports.push((*port, judgement.host.as_str()));
+            }
         }
         ports
     }
@@ -153,11 +157,11 @@ impl Verdicts {
     }
 
     pub(crate) fn of(&self, port: Port) -> impl Iterator<Item = (SocketAddr, &Verdict)> {
-        self.ports
-            .get(&port)
-            .into_iter()
-            .flatten()
-            .map(|(address, it)| (*address, &it.evidence.verdict))
+        self.judgements(port).map(|(address, judgement)| (*address, &judgement.evidence.verdict))
+    }
+
+    fn judgements(&self, port: Port) -> impl Iterator<Item = (&SocketAddr, &Judgement)> {
+        self.ports.get(&port).into_iter().flatten()
     }
 
     fn get(&self, port: Port, backend: SocketAddr) -> Option<&Judgement> {
@@ -184,12 +188,11 @@ impl Verdicts {
     pub(super) fn newly_failing(&self, previous: &Self) -> Vec<Port> {
         let mut ports = Vec::new();
         for (port, _) in self.alarms() {
-            let has_failed =
-                |backend| previous.verdict(port, backend).and_then(Verdict::failure).is_some();
-            if self
-                .of(port)
-                .any(|(backend, verdict)| verdict.failure().is_some() && !has_failed(backend))
-            {
+            let has_new_failure = self.of(port).any(|(backend, verdict)| {
+                let old_failure = previous.verdict(port, backend).and_then(Verdict::failure);
+                verdict.failure().is_some() && old_failure.is_none()
+            });
+            if has_new_failure {
                 ports.push(port);
             }
         }
@@ -198,29 +201,24 @@ impl Verdicts {
 
     /// The part that can change the plan.
     pub(super) fn effects(&self) -> impl PartialEq + use<'_> {
-        let judgements = |port| self.ports.get(port).into_iter().flatten();
-        let alarms = self.alarms.keys().flat_map(|port| {
-            judgements(port).map(move |(address, it)| {
-                let verdict = &it.evidence.verdict;
-                (
-                    port,
-                    address,
-                    it.effect,
-                    verdict.failure(),
-                    matches!(verdict, Verdict::NeedsProxy(_)),
-                )
-            })
-        });
-        (alarms.collect::<Vec<_>>(), &self.refusing, &self.faulty_nodes, self.has_working_peer)
+        let mut alarms = Vec::new();
+        for port in self.alarms.keys() {
+            for (address, judgement) in self.judgements(*port) {
+                let verdict = &judgement.evidence.verdict;
+                let needs_proxy = matches!(verdict, Verdict::NeedsProxy(_));
+                alarms.push((port, address, judgement.effect, verdict.failure(), needs_proxy));
+            }
+        }
+        (alarms, &self.refusing, &self.faulty_nodes, self.has_working_peer)
     }
 
     /// The planned frontends, without failing backends and paths.
     pub(crate) fn apply(&self, inputs: &Inputs) -> Frontends {
         let mut frontends = inputs.frontends.clone();
         for port in self.alarms.keys() {
-            let planned = inputs.frontends.get(&port.key()).filter(|it| it.delegated.is_none());
-            if let Some(frontend) =
-                planned.and_then(|it| self.exclude_faulty_backends(inputs, *port, it))
+            if let Some(planned) = inputs.frontends.get(&port.key())
+                && planned.delegated.is_none()
+                && let Some(frontend) = self.exclude_faulty_backends(inputs, *port, planned)
             {
                 frontends.insert(port.key(), Arc::new(frontend));
             }
@@ -234,17 +232,17 @@ impl Verdicts {
         port: Port,
         planned: &Frontend,
     ) -> Option<Frontend> {
-        let judgements = self.ports.get(&port)?.values();
-        let delegated = judgements.clone().find_map(|it| match &it.evidence.verdict {
-            Verdict::NeedsProxy(fault @ Fault::Firewall(_)) if it.backend.route == Route::Local => {
-                Some(
-                    fault.describe(inputs.name(port), port, &it.backend, &it.host).summary().into(),
-                )
+        let judgements = self.ports.get(&port)?;
+        for Judgement { backend, host, evidence, .. } in judgements.values() {
+            if let Verdict::NeedsProxy(fault @ Fault::Firewall(_)) = &evidence.verdict
+                && backend.route == Route::Local
+            {
+                let cause = fault.describe(inputs.name(port), port, backend, host).summary();
+                return Some(Frontend {
+                    delegated: Some(cause.into()),
+                    ..with_proxy(inputs, port, planned)
+                });
             }
-            _ => None,
-        });
-        if delegated.is_some() {
-            return Some(Frontend { delegated, ..with_proxy(inputs, port, planned) });
         }
 
         let mut backends = planned.served_by().into_owned();
@@ -254,18 +252,22 @@ impl Verdicts {
                 backend.excluded &= !reserves.contains(address);
                 backend.excluded |= self.verdict(port, *address).is_some();
             }
-        } else {
-            judgements.clone().find(|judgement| judgement.effect == Effect::Excluded)?;
+        } else if judgements.values().any(|judgement| judgement.effect == Effect::Excluded) {
             for (address, backend) in &mut backends {
                 backend.excluded |= self.is_excluded((port, *address));
             }
+        } else {
+            return None;
         }
 
         // The plan may be newer than the verdicts.
-        backends
+        let has_usable_backend = backends
             .values()
-            .find(|it| it.share() > 0 && !matches!(it.way, ForwardingPath::None(_)))?;
-        Some(Frontend { backends, pods: None, delegated, ..planned.clone() })
+            .any(|backend| backend.share() > 0 && !matches!(backend.way, ForwardingPath::None(_)));
+        if !has_usable_backend {
+            return None;
+        }
+        Some(Frontend { backends, pods: None, delegated: None, ..planned.clone() })
     }
 
     /// What the probes have found, however harmless.
@@ -284,24 +286,24 @@ impl Verdicts {
         inputs: &Inputs,
         ports: impl Iterator<Item = Port>,
     ) -> Option<(&'static str, String)> {
-        let all =
-            ports.flat_map(|port| self.of(port).map(move |(backend, it)| (port, backend, it)));
-        let failures = all.filter(|(port, backend, _)| {
-            self.get(*port, *backend).is_some_and(Judgement::fails_clients)
-        });
-        let failures = failures.filter_map(|(port, backend, verdict)| {
-            let finding = self.finding(inputs, port, backend)?;
-            Some((
-                matches!(verdict, Verdict::NeedsProxy(_)) && finding.severity != Severity::Error,
-                finding,
-            ))
-        });
-        let (is_proxied, finding) =
-            failures.min_by_key(|(is_proxied, it)| (*is_proxied, it.severity))?;
-        Some((
-            if is_proxied { Code::ProxyFallback.name() } else { Code::ConnectionsFail.name() },
-            finding.summary(),
-        ))
+        let mut failures = Vec::new();
+        for port in ports {
+            for (_, judgement) in self.judgements(port) {
+                if judgement.fails_clients()
+                    && let Some(finding) = judgement.finding(inputs.name(port), port)
+                {
+                    let needs_proxy = matches!(judgement.evidence.verdict, Verdict::NeedsProxy(_));
+                    let is_proxied = needs_proxy && finding.severity != Severity::Error;
+                    failures.push((is_proxied, finding));
+                }
+            }
+        }
+
+        let (is_proxied, finding) = failures
+            .into_iter()
+            .min_by_key(|(is_proxied, finding)| (*is_proxied, finding.severity))?;
+        let code = if is_proxied { Code::ProxyFallback } else { Code::ConnectionsFail };
+        Some((code.name(), finding.summary()))
     }
 
     pub(super) fn without_exclusions(mut self) -> Self {

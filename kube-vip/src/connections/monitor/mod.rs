@@ -70,6 +70,7 @@ impl Monitor {
             refused: Arc::default(),
             counts: Mutex::default(),
         });
+
         let (requests, received) = mpsc::channel(MAX_REQUESTS);
         let task = Task::new(Arc::clone(&shared), links, counters, bulletin);
         (Self { shared, requests, verdicts: Arc::default() }, task.run(received))
@@ -136,12 +137,14 @@ impl Monitor {
     }
 
     pub(crate) fn problem(&self, port: Port, backend: SocketAddr) -> Option<Condition> {
-        let (inputs, verdicts) = (self.inputs(), self.verdicts());
+        let inputs = self.inputs();
+        let verdicts = self.verdicts();
         if verdicts.verdict(port, backend).is_some() {
             return verdicts
                 .finding(&inputs, port, backend)
-                .filter(|it| it.severity != Severity::Note);
+                .filter(|finding| finding.severity != Severity::Note);
         }
+
         let traffic = self.shared.counts().traffic(&port.backend_address(backend))?;
         traffic_finding(inputs.name(port), backend, traffic, false)
     }
@@ -168,18 +171,29 @@ impl Monitor {
 
     /// The problems of all nodes and backends.
     pub(crate) fn problems(&self) -> Vec<Condition> {
-        let (inputs, verdicts) = (self.inputs(), self.verdicts());
-        let mut targets = match self.shared.counts() {
-            counts if counts.has_streaks() => inputs.targets(|backend| {
-                counts.traffic(backend).is_some_and(|it| it != Traffic::Accepted)
-            }),
-            _ => Vec::new(),
-        };
+        let inputs = self.inputs();
+        let verdicts = self.verdicts();
+
+        let mut targets = self.failing_targets(&inputs);
         for port in verdicts.ports() {
             targets.extend(verdicts.of(port).map(|(backend, _)| (port, backend)));
         }
+
         let nodes = verdicts.faulty_nodes.iter().map(|(host, fault)| fault.of_node(host));
-        nodes.chain(targets.into_iter().filter_map(|(port, it)| self.problem(port, it))).collect()
+        let backends =
+            targets.into_iter().filter_map(|(port, backend)| self.problem(port, backend));
+        nodes.chain(backends).collect()
+    }
+
+    /// The local backends whose handshakes fail.
+    fn failing_targets(&self, inputs: &Inputs) -> Vec<(Port, SocketAddr)> {
+        let counts = self.shared.counts();
+        if !counts.has_streaks() {
+            return Vec::new();
+        }
+        inputs.targets(|backend| {
+            counts.traffic(backend).is_some_and(|traffic| traffic != Traffic::Accepted)
+        })
     }
 
     /// Has this host and `peers` probe their backends of these frontends. That alone changes no table.

@@ -69,7 +69,8 @@ pub(super) struct Task {
     next_trace: Instant,
     /// The peers' reports, with their arrival.
     reports: BTreeMap<String, (Report, Instant)>,
-    sent: (Report, Instant),
+    last_report: Report,
+    last_report_time: Instant,
     own_requests: BTreeMap<u32, Request>,
     /// When each run of `doctor` became known here.
     request_times: BTreeMap<u32, Instant>,
@@ -79,7 +80,8 @@ pub(super) struct Task {
     /// The last step had nothing to do.
     was_quiet: bool,
     /// The sum of all opened connections, and since when it is unchanged.
-    opened: (u64, Instant),
+    opened: u64,
+    opened_since: Instant,
 }
 
 impl Task {
@@ -102,32 +104,29 @@ impl Task {
             traces: JoinSet::new(),
             next_trace: Instant::now(),
             reports: BTreeMap::new(),
-            sent: (Report::default(), Instant::now()),
+            last_report: Report::default(),
+            last_report_time: Instant::now(),
             own_requests: BTreeMap::new(),
             request_times: BTreeMap::new(),
             fault: None,
             forwards: false,
             was_quiet: false,
-            opened: (0, Instant::now()),
+            opened: 0,
+            opened_since: Instant::now(),
         }
     }
 
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         let mut next_tick = Instant::now();
-        let (mut ticks, mut due) = (0, None);
+        let mut ticks = 0;
+        let mut due = None;
+
         loop {
             let bulletin = OptionFuture::from(self.bulletin.as_mut().map(Bulletin::receive));
             tokio::select! {
                 () = sleep_until(beat::nearest(next_tick)) => {
                     ticks = (ticks + 1) % AUDIT_INTERVALS;
-                    self.read_counters(ticks == 0);
-                    self.read_unrouted_clients(ticks == 0);
-                    if ticks % 2 == 0 || self.is_idle() {
-                        self.check_forwarding();
-                    }
-                    if !self.is_quiet() || !self.was_quiet {
-                        self.step();
-                    }
+                    self.tick(ticks);
                     next_tick = self.next_tick(next_tick);
                     continue;
                 }
@@ -143,17 +142,10 @@ impl Task {
                 }
                 Some(Ok((target, result))) = self.listeners.join_next() => {
                     if self.schedule.finish_listener(target, result, Instant::now()) {
-                        self.shared.counts().end_streak(&target.0.backend_address(target.1));
+                        self.end_streak(target);
                     }
                 }
-                Some(Ok(verdicts)) = self.traces.join_next() => {
-                    self.next_trace = Instant::now() + TRACE_PAUSE;
-                    for (target, verdict) in verdicts {
-                        if self.schedule.finish_trace(target, verdict, Instant::now()) {
-                            self.shared.counts().end_streak(&target.0.backend_address(target.1));
-                        }
-                    }
-                }
+                Some(Ok(results)) = self.traces.join_next() => self.finish_traces(results),
                 Some(Some((host, body))) = bulletin => {
                     if !self.receive(host, &body) {
                         continue;
@@ -163,9 +155,37 @@ impl Task {
                     self.own_requests.insert(RandomState::new().hash_one(0) as u32, request);
                 }
             }
+
             due.get_or_insert(Instant::now() + BATCH_WINDOW);
             next_tick = next_tick.min(Instant::now() + INTERVAL);
         }
+    }
+
+    /// `ticks` counts the ticks since the last audit.
+    fn tick(&mut self, ticks: u32) {
+        let is_audit = ticks == 0;
+        self.read_counters(is_audit);
+        self.read_unrouted_clients(is_audit);
+
+        if ticks.is_multiple_of(2) || self.is_idle() {
+            self.check_forwarding();
+        }
+        if !self.is_quiet() || !self.was_quiet {
+            self.step();
+        }
+    }
+
+    fn finish_traces(&mut self, results: Vec<(Target, Evidence)>) {
+        self.next_trace = Instant::now() + TRACE_PAUSE;
+        for (target, evidence) in results {
+            if self.schedule.finish_trace(target, evidence, Instant::now()) {
+                self.end_streak(target);
+            }
+        }
+    }
+
+    fn end_streak(&self, (port, backend): Target) {
+        self.shared.counts().end_streak(&port.backend_address(backend));
     }
 
     fn next_tick(&self, last: Instant) -> Instant {
@@ -178,7 +198,7 @@ impl Task {
     }
 
     fn is_idle(&self) -> bool {
-        self.is_quiet() && self.opened.1.elapsed() >= IDLE_AFTER
+        self.is_quiet() && self.opened_since.elapsed() >= IDLE_AFTER
     }
 
     fn inputs(&self) -> Arc<Inputs> {
@@ -187,8 +207,10 @@ impl Task {
 
     /// Returns whether the peer's report has changed.
     fn receive(&mut self, host: String, body: &[u8]) -> bool {
-        let log = |error: &_| debug!(host, %error, "failed to decode a peer's probe results");
-        let report: Report = serde_json::from_slice(body).inspect_err(log).unwrap_or_default();
+        let report: Report = serde_json::from_slice(body)
+            .inspect_err(|error| debug!(host, %error, "failed to decode a peer's probe results"))
+            .unwrap_or_default();
+
         let has_changed = self.reports.get(&host).is_none_or(|(last, _)| *last != report);
         self.reports.insert(host, (report, Instant::now()));
         has_changed
@@ -214,20 +236,19 @@ impl Task {
         let Some(counters) = &self.counters else { return };
         let now = Instant::now();
         let opened = reading.iter().map(|(_, counts)| u64::from(counts.opened)).sum();
-        if opened != self.opened.0 {
-            self.opened = (opened, now);
+        if opened != self.opened {
+            self.opened = opened;
+            self.opened_since = now;
         }
 
-        let resolve = |id| {
-            let backend = counters.backend(id);
-            if backend.is_none() {
-                counters.remove(id);
-            }
-            backend
-        };
-        let mut signs = self.shared.counts().update(reading, resolve, is_audit, now);
+        let mut signs = self.shared.counts().update(
+            reading,
+            |id| resolve_or_remove(counters, id),
+            is_audit,
+            now,
+        );
         self.schedule.clear_failures(
-            |(port, it)| signs.get(&port.backend_address(it)) == Some(&Sign::Answers),
+            |(port, backend)| signs.get(&port.backend_address(backend)) == Some(&Sign::Answers),
             now,
         );
         signs.retain(|_, sign| *sign != Sign::Answers);
@@ -259,36 +280,33 @@ impl Task {
             self.forwards = false;
             return;
         }
-        let firewall = |verdict| match verdict {
-            Some(Verdict::Fails(fault @ Fault::Firewall(_))) => Some(fault),
-            _ => None,
-        };
-        let mut alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
-        let is_doubtful = alarms.any(|(_, entry)| firewall(entry.verdict()).is_some());
-        drop(alarms);
+
+        let is_doubtful = self
+            .schedule
+            .entries()
+            .any(|(_, entry)| entry.is_alarm() && firewall_fault(entry).is_some());
         let is_asked = self.reports.values().any(|(report, _)| report.fault.is_some());
         if !is_doubtful && !is_asked {
-            (self.fault, self.forwards) = (None, false);
+            self.fault = None;
+            self.forwards = false;
             return;
         }
-        // One port that the firewall does not know must not stand for the node.
-        let mut ports = BTreeSet::new();
-        let samples = forwarding::pods(&inputs).filter(|(port, pod)| {
-            pod.route == Route::Local
-                && ports.insert((inputs.name(*port), port.is_udp(), pod.address.port()))
-        });
-        let (mut is_complete, mut faults) = (true, Vec::new());
-        for (port, pod) in samples.take(FORWARDING_SAMPLES) {
+
+        let mut is_complete = true;
+        let mut faults = Vec::new();
+        for (port, pod) in forwarding_samples(&inputs) {
             is_complete &=
                 self.schedule.request_probes(port, pod, Reason::Forwarding, Instant::now());
-            faults.push(self.schedule.get(port, &pod).and_then(|entry| firewall(entry.verdict())));
+            faults.push(self.schedule.get(port, &pod).and_then(firewall_fault));
         }
-        if is_complete {
-            let common =
-                faults.into_iter().collect::<Option<Vec<_>>>().and_then(|mut all| all.pop());
-            self.forwards = is_asked && common.is_none() && !inputs.is_drained;
-            self.fault = common.filter(|_| is_doubtful);
+        if !is_complete {
+            return;
         }
+
+        let are_all_blocked = faults.iter().all(Option::is_some);
+        let common = if are_all_blocked { faults.pop().flatten() } else { None };
+        self.forwards = is_asked && common.is_none() && !inputs.is_drained;
+        self.fault = if is_doubtful { common } else { None };
     }
 
     /// Whether there is nothing to probe or report.
@@ -303,28 +321,21 @@ impl Task {
 
     fn step(&mut self) {
         self.was_quiet = self.is_quiet();
-        let (inputs, now) = (self.inputs(), Instant::now());
+        let inputs = self.inputs();
+        let now = Instant::now();
+
         self.reports.retain(|_, (_, arrived)| now < *arrived + REPORT_LIFETIME);
         let (requested, finished) = self.serve_requests(&inputs, now);
-        self.schedule
-            .set_traffic(|(port, it)| self.shared.counts().traffic(&port.backend_address(it)));
+        self.schedule.set_traffic(|(port, backend)| {
+            self.shared.counts().traffic(&port.backend_address(backend))
+        });
         self.schedule.ignore_banned_clients(&inputs);
 
         let previous = Arc::clone(&self.shared.verdicts.borrow());
         self.schedule.end_alarms(|target| previous.has_effect(target), now);
         self.schedule.retry_and_prune(&inputs, now);
 
-        let alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
-        let mut report = Report {
-            verdicts: self.schedule.verdicts(),
-            alarms: BTreeSet::from_iter(alarms.map(|(port, _)| port)).into_iter().collect(),
-            fault: self.fault.clone(),
-            forwards: self.forwards,
-            unrouted_clients: self.unrouted.list(),
-            routed_clients: self.routed_clients(),
-            requests: self.own_requests.iter().map(|(id, it)| (*id, it.ports.clone())).collect(),
-            finished,
-        };
+        let mut report = self.own_report(finished);
         let peers = self.reports.iter().map(|(host, (report, _))| (host.as_str(), report));
         let verdicts = Verdicts::merge(&inputs, peers.chain([(inputs.host(), &report)]));
         let verdicts = Arc::new(verdicts.following(&inputs, &previous));
@@ -344,27 +355,54 @@ impl Task {
         self.answer_requests(&report, &verdicts, now);
         self.update_no_retry(&verdicts, now);
 
+        self.probe_witnesses(&inputs, &verdicts, now);
+
         let mut shared_ports = requested;
-        for (port, traces) in verdicts.alarms() {
+        for (port, _) in verdicts.alarms() {
             shared_ports.insert(port);
-            let is_alarm =
-                |backend: &_| self.schedule.get(port, backend).is_some_and(Entry::is_alarm);
-            let witnesses: Vec<_> =
-                inputs.own_backends(port).filter(|it| !is_alarm(it)).take(WITNESSES).collect();
+        }
+        report.verdicts.retain(|((port, _), _)| shared_ports.contains(port));
+        self.send(report, now);
+
+        self.start_probes(&inputs, now);
+    }
+
+    fn own_report(&self, finished: Vec<u32>) -> Report {
+        let alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
+        let alarms: BTreeSet<_> = alarms.map(|(port, _)| port).collect();
+        let requests = self.own_requests.iter().map(|(id, request)| (*id, request.ports.clone()));
+
+        Report {
+            verdicts: self.schedule.verdicts(),
+            alarms: alarms.into_iter().collect(),
+            fault: self.fault.clone(),
+            forwards: self.forwards,
+            unrouted_clients: self.unrouted.list(),
+            routed_clients: self.routed_clients(),
+            requests: requests.collect(),
+            finished,
+        }
+    }
+
+    /// Probes working backends of the frontends with an alarm, for comparison.
+    fn probe_witnesses(&mut self, inputs: &Inputs, verdicts: &Verdicts, now: Instant) {
+        for (port, traces) in verdicts.alarms() {
+            let working = inputs
+                .own_backends(port)
+                .filter(|backend| !self.schedule.get(port, backend).is_some_and(Entry::is_alarm));
+            let witnesses: Vec<_> = working.take(WITNESSES).collect();
             for backend in witnesses {
                 self.schedule.request_probes(port, backend, Reason::Alarm { traces }, now);
             }
         }
-        report.verdicts.retain(|((port, _), _)| shared_ports.contains(port));
-        self.send(report, now);
-        self.start_probes(&inputs, now);
     }
 
     fn read_unrouted_clients(&mut self, is_audit: bool) {
         let inputs = self.inputs();
-        let Some(counters) = self.counters.as_ref().filter(|_| inputs.has_service_proxy) else {
+        let Some(counters) = &self.counters else { return };
+        if !inputs.has_service_proxy {
             return;
-        };
+        }
 
         let is_gone = |key: &TransportAddr| !inputs.frontends.contains_key(key);
         let clients = counters.take_unrouted_clients(|key| is_audit && is_gone(key));
@@ -410,10 +448,13 @@ impl Task {
         let own = self.own_requests.iter().map(|(id, request)| (id, &request.ports));
         let peers = self.reports.values().flat_map(|(report, _)| &report.requests);
         let known = std::mem::take(&mut self.request_times);
-        let (mut requested, mut finished) = (BTreeSet::new(), Vec::new());
+        let mut requested = BTreeSet::new();
+        let mut finished = Vec::new();
+
         for (id, ports) in own.chain(peers.map(|(id, ports)| (id, ports))) {
             let since = known.get(id).copied().unwrap_or(now);
             self.request_times.insert(*id, since);
+
             let mut is_finished = true;
             for port in ports {
                 for backend in inputs.own_backends(*port).take(MAX_TRACED_BACKENDS / ports.len()) {
@@ -421,32 +462,42 @@ impl Task {
                         self.schedule.request_probes(*port, backend, Reason::Request(since), now);
                 }
             }
+
             requested.extend(ports);
-            finished.extend(is_finished.then_some(*id));
+            if is_finished {
+                finished.push(*id);
+            }
         }
+
         (requested, finished)
     }
 
     fn answer_requests(&mut self, own: &Report, verdicts: &Arc<Verdicts>, now: Instant) {
-        let is_over = |id: &u32, request: &mut Request| {
-            let has_finished =
-                |peer| self.reports.get(peer).is_some_and(|(it, _)| it.finished.contains(id));
-            own.finished.contains(id) && request.peers.iter().all(has_finished)
-                || self.request_times.get(id).is_some_and(|since| *since + REQUEST_TIMEOUT <= now)
-        };
-        for (_, request) in self.own_requests.extract_if(.., is_over) {
+        let ended = self.own_requests.extract_if(.., |id, request| {
+            let has_finished = |peer| {
+                self.reports.get(peer).is_some_and(|(report, _)| report.finished.contains(id))
+            };
+            let is_finished = own.finished.contains(id) && request.peers.iter().all(has_finished);
+            let has_timed_out =
+                self.request_times.get(id).is_some_and(|since| *since + REQUEST_TIMEOUT <= now);
+            is_finished || has_timed_out
+        });
+
+        for (_, request) in ended {
             // The caller may have given up.
             let _ = request.reply.send(Arc::clone(verdicts));
         }
     }
 
     fn send(&mut self, report: Report, now: Instant) {
-        let (last, time) = &self.sent;
-        let is_due =
-            report != *last || report != Report::default() && *time + REPEAT_INTERVAL <= now;
-        if let Some(bulletin) = self.bulletin.as_mut().filter(|_| is_due) {
+        let Some(bulletin) = &mut self.bulletin else { return };
+
+        let needs_repeat =
+            report != Report::default() && self.last_report_time + REPEAT_INTERVAL <= now;
+        if report != self.last_report || needs_repeat {
             bulletin.send(report.clone().encode());
-            self.sent = (report, now);
+            self.last_report = report;
+            self.last_report_time = now;
         }
     }
 
@@ -455,24 +506,54 @@ impl Task {
         for (port, backend, is_suspect) in self.schedule.start_listeners(room) {
             let inputs = Arc::clone(inputs);
             self.listeners.spawn(async move {
-                ((port, backend.address), listener::probe(&inputs, port, backend, is_suspect).await)
+                let result = listener::probe(&inputs, port, backend, is_suspect).await;
+                ((port, backend.address), result)
             });
         }
-        let is_free = self.traces.is_empty() && self.next_trace <= now;
-        let backends =
-            self.schedule.start_traces(if is_free { MAX_TRACED_BACKENDS } else { 0 }, now);
+
+        let may_trace = self.traces.is_empty() && self.next_trace <= now;
+        let limit = if may_trace { MAX_TRACED_BACKENDS } else { 0 };
+        let backends = self.schedule.start_traces(limit, now);
         if backends.is_empty() {
             return;
         }
-        let (inputs, links) = (Arc::clone(inputs), self.links.borrow().clone());
+
+        let shared = Arc::clone(&self.shared);
+        let links = self.links.borrow().clone();
         self.traces.spawn(trace(
-            Arc::clone(&self.shared),
-            inputs,
+            shared,
+            Arc::clone(inputs),
             links,
             self.counters.clone(),
             backends,
         ));
     }
+}
+
+/// Returns the backend with this id, or deletes the counters of one that is gone.
+fn resolve_or_remove(counters: &HandshakeCounters, id: u32) -> Option<TransportAddr> {
+    let backend = counters.backend(id);
+    if backend.is_none() {
+        counters.remove(id);
+    }
+    backend
+}
+
+fn firewall_fault(entry: &Entry) -> Option<Fault> {
+    match entry.verdict() {
+        Some(Verdict::Fails(fault @ Fault::Firewall(_))) => Some(fault),
+        _ => None,
+    }
+}
+
+/// Local Pods with different ports. One port that the firewall does not know must not stand for the node.
+fn forwarding_samples(inputs: &Inputs) -> impl Iterator<Item = (Port, Backend)> {
+    let mut seen = BTreeSet::new();
+    let samples = forwarding::pods(inputs).filter(move |(port, pod)| {
+        pod.route == Route::Local
+            && seen.insert((inputs.name(*port), port.is_udp(), pod.address.port()))
+    });
+    samples.take(FORWARDING_SAMPLES)
 }
 
 async fn trace(
@@ -482,7 +563,7 @@ async fn trace(
     counters: Option<Arc<HandshakeCounters>>,
     backends: Vec<(Port, Backend)>,
 ) -> Vec<(Target, Evidence)> {
-    let verdicts = spawn_blocking({
+    let tracing = spawn_blocking({
         let inputs = Arc::clone(&inputs);
         let backends = backends.clone();
         let counters = counters.clone();
@@ -491,11 +572,12 @@ async fn trace(
                 .judge(&backends)
         }
     });
-    let verdicts =
-        verdicts.await.unwrap_or_else(|error| Err(error.into())).unwrap_or_else(|error| {
-            debug!("failed to trace connections: {error:#}");
-            vec![Verdict::Listens; backends.len()]
-        });
+    let result = tracing.await.unwrap_or_else(|error| Err(error.into()));
+    let verdicts = result.unwrap_or_else(|error| {
+        debug!("failed to trace connections: {error:#}");
+        vec![Verdict::Listens; backends.len()]
+    });
+
     let targets: Vec<_> = backends.iter().map(|(port, backend)| (*port, backend.address)).collect();
     let mut checks = Vec::new();
     for ((port, backend), verdict) in backends.into_iter().zip(verdicts) {
