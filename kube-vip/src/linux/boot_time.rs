@@ -7,11 +7,13 @@ use std::sync::OnceLock;
 /// (`time_namespaces(7)`, Linux 5.6), so their offset is subtracted.
 pub fn boot_time() -> u64 {
     static OFFSET: OnceLock<i64> = OnceLock::new();
+
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel fills the struct; this clock exists since Linux 2.6.39.
     unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };
     // Both fields are narrower on 32-bit targets.
     let shown = time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64;
+
     // The agent never changes its time namespace, so the offset is cached.
     let offset = OFFSET.get_or_init(|| {
         // The file is missing on kernels without time namespaces.
@@ -22,13 +24,13 @@ pub fn boot_time() -> u64 {
 
 /// Parses the boot time offset in `/proc/self/timens_offsets`, in nanoseconds.
 fn offset(text: &str) -> i64 {
-    let words = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let found = words.into_iter().find_map(|words| match words[..] {
-        ["boottime", seconds, nanoseconds] => {
-            let (seconds, rest): (i64, i64) = (seconds.parse().ok()?, nanoseconds.parse().ok()?);
-            seconds.checked_mul(1_000_000_000)?.checked_add(rest)
-        }
-        _ => None,
+    let found = text.lines().find_map(|line| {
+        let words: Vec<_> = line.split_whitespace().collect();
+        let ["boottime", seconds, nanoseconds] = words[..] else { return None };
+
+        let seconds: i64 = seconds.parse().ok()?;
+        let nanoseconds: i64 = nanoseconds.parse().ok()?;
+        seconds.checked_mul(1_000_000_000)?.checked_add(nanoseconds)
     });
     found.unwrap_or(0)
 }

@@ -27,6 +27,7 @@ pub(crate) fn check() -> anyhow::Result<()> {
              securityContext.capabilities.add: [NET_ADMIN, NET_RAW, BPF, PERFMON])"
         );
     }
+
     // Capabilities apply only within their user namespace, and a security profile may still deny the call.
     if let Err(error) = Socket::new(Domain::PACKET, Type::RAW, None) {
         let remedy = if is_in_user_namespace() {
@@ -56,12 +57,16 @@ pub(crate) fn missing_for_ebpf() -> Option<&'static str> {
     const SYS_ADMIN: u64 = 1 << 21;
     const PERFMON: u64 = 1 << 38;
     const BPF: u64 = 1 << 39;
+
     let effective = effective(&fs::read_to_string("/proc/self/status").ok()?);
-    match effective {
-        _ if effective & SYS_ADMIN != 0 => None,
-        _ if effective & BPF == 0 => Some("capability BPF is missing (SYS_ADMIN before Linux 5.8)"),
-        _ if effective & PERFMON == 0 => Some("capability PERFMON is missing"),
-        _ => None,
+    if effective & SYS_ADMIN != 0 {
+        None
+    } else if effective & BPF == 0 {
+        Some("capability BPF is missing (SYS_ADMIN before Linux 5.8)")
+    } else if effective & PERFMON == 0 {
+        Some("capability PERFMON is missing")
+    } else {
+        None
     }
 }
 

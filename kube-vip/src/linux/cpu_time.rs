@@ -8,9 +8,9 @@ use nix::time::ClockId;
 
 /// Returns the result of `work`, and the CPU time that this thread has spent on it.
 pub(crate) fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
-    let before = used();
+    let before = of_thread();
     let result = work();
-    (result, used().saturating_sub(before))
+    (result, of_thread().saturating_sub(before))
 }
 
 /// The CPU time of all threads so far, for work that tasks share.
@@ -18,6 +18,6 @@ pub(crate) fn of_process() -> Duration {
     ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from).unwrap_or_default()
 }
 
-fn used() -> Duration {
+fn of_thread() -> Duration {
     ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default()
 }

@@ -71,7 +71,9 @@ pub(crate) fn request(mac: Mac, own: Option<IpAddr>, address: IpAddr) -> Vec<u8>
 
 /// Like [`claim`], but ignores ARP requests.
 pub(crate) fn answer(frame: &[u8]) -> Option<(IpAddr, Mac)> {
-    claim(frame).filter(|(address, _)| address.is_ipv6() || frame.get(20..22) == Some(&[0, 2]))
+    let (address, mac) = claim(frame)?;
+    let is_reply = address.is_ipv6() || frame.get(20..22) == Some(&[0, 2]);
+    is_reply.then_some((address, mac))
 }
 
 /// A frame to all hosts on the link.
@@ -84,41 +86,46 @@ pub(crate) fn broadcast(source: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> 
 
 /// The source MAC address and payload of an Ethernet frame.
 pub(crate) fn split(frame: &[u8]) -> Option<(Mac, &[u8])> {
-    Some((Mac(*frame.get(6..)?.first_chunk()?), frame.get(14..)?))
+    let source = Mac(*frame.get(6..)?.first_chunk()?);
+    Some((source, frame.get(14..)?))
 }
 
 /// The IP and MAC address that a frame claims: the ARP sender, or the target of a neighbour advertisement.
 pub(crate) fn claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
-    let mac = |at| frame.get(at..at + 6)?.try_into().ok().map(Mac);
     match frame.get(12..14)? {
         [8, 6] => {
             let sender: [u8; 4] = frame.get(28..32)?.try_into().ok()?;
-            Some((sender.into(), mac(22)?))
+            Some((sender.into(), mac_at(frame, 22)?))
         }
         // Neighbour advertisements (RFC 4861) are sent without extension headers.
         [0x86, 0xdd] if frame.get(20) == Some(&58) && frame.get(54) == Some(&136) => {
             let target: [u8; 16] = frame.get(62..78)?.try_into().ok()?;
-            Some((target.into(), mac(6)?))
+            Some((target.into(), mac_at(frame, 6)?))
         }
         _ => None,
     }
 }
 
+fn mac_at(frame: &[u8], offset: usize) -> Option<Mac> {
+    frame.get(offset..offset + 6)?.try_into().ok().map(Mac)
+}
+
 fn arp(
     operation: u16,
-    (sender, at_sender): (Mac, Ipv4Addr),
-    (target, at_target): (Mac, Ipv4Addr),
+    (sender, sender_address): (Mac, Ipv4Addr),
+    (target, target_address): (Mac, Ipv4Addr),
 ) -> [u8; MIN_FRAME] {
     let mut frame = [0; MIN_FRAME];
-    let mut at = &mut frame[..];
-    put_ethernet(&mut at, BROADCAST, sender, ETHERTYPE_ARP);
+    let mut out = &mut frame[..];
+    put_ethernet(&mut out, BROADCAST, sender, ETHERTYPE_ARP);
+
     // RFC 826: Ethernet, IPv4, and the lengths of their addresses.
-    at.put_slice(&[0, 1, 0x08, 0, 6, 4]);
-    at.put_u16(operation);
-    at.put_slice(&sender.0);
-    at.put_slice(&at_sender.octets());
-    at.put_slice(&target.0);
-    at.put_slice(&at_target.octets());
+    out.put_slice(&[0, 1, 0x08, 0, 6, 4]);
+    out.put_u16(operation);
+    out.put_slice(&sender.0);
+    out.put_slice(&sender_address.octets());
+    out.put_slice(&target.0);
+    out.put_slice(&target_address.octets());
     frame
 }
 
@@ -132,12 +139,13 @@ pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISE
     const TARGET_LINK_LAYER_ADDRESS: u8 = 2;
 
     let mut message = [0; 32];
-    let mut at = &mut message[..];
-    at.put_slice(&[136, 0, 0, 0]);
-    at.put_slice(&[OVERRIDE, 0, 0, 0]);
-    at.put_slice(&vip.octets());
-    at.put_slice(&[TARGET_LINK_LAYER_ADDRESS, 1]);
-    at.put_slice(&mac.0);
+    let mut out = &mut message[..];
+    out.put_slice(&[136, 0, 0, 0]);
+    out.put_slice(&[OVERRIDE, 0, 0, 0]);
+    out.put_slice(&vip.octets());
+    out.put_slice(&[TARGET_LINK_LAYER_ADDRESS, 1]);
+    out.put_slice(&mac.0);
+
     let mut frame = [0; ADVERTISEMENT];
     put_discovery(&mut frame, mac, (vip, ALL_NODES), &mut message);
     frame
@@ -162,21 +170,22 @@ pub(crate) fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
 
 /// Writes a neighbour discovery frame: the Ethernet and IPv6 headers, then the checksummed message.
 fn put_discovery(
-    mut at: &mut [u8],
+    mut out: &mut [u8],
     mac: Mac,
     (source, destination): (Ipv6Addr, Ipv6Addr),
     message: &mut [u8],
 ) {
     let checksum = icmpv6_checksum(source, destination, message);
     message[2..4].copy_from_slice(&checksum.to_ne_bytes());
-    put_ethernet(&mut at, multicast_mac(destination), mac, ETHERTYPE_IPV6);
-    at.put_u32(0x6000_0000);
-    at.put_u16(message.len() as u16);
+
+    put_ethernet(&mut out, multicast_mac(destination), mac, ETHERTYPE_IPV6);
+    out.put_u32(0x6000_0000);
+    out.put_u16(message.len() as u16);
     // Receivers drop neighbour discovery with any other hop limit (RFC 4861 §7.1.2).
-    at.put_slice(&[ICMPV6, 255]);
-    at.put_slice(&source.octets());
-    at.put_slice(&destination.octets());
-    at.put_slice(message);
+    out.put_slice(&[ICMPV6, 255]);
+    out.put_slice(&source.octets());
+    out.put_slice(&destination.octets());
+    out.put_slice(message);
 }
 
 /// Wraps an IP packet in an Ethernet frame.
@@ -189,7 +198,9 @@ pub(crate) fn ethernet(source: Mac, destination: Mac, v4: bool, packet: &[u8]) -
 
 /// A packet between two addresses of one family (RFC 791 §3.1 with DF set, RFC 8200 §3).
 pub(crate) fn ip(from: IpAddr, to: IpAddr, protocol: u8, ttl: u8, payload: &[u8]) -> Vec<u8> {
-    let (mut header, addresses) = (Vec::new(), [octets(from), octets(to)].concat());
+    let addresses = [octets(from), octets(to)].concat();
+
+    let mut header = Vec::new();
     if to.is_ipv4() {
         header.put_u16(0x4500);
         header.put_u16(20 + payload.len() as u16);
@@ -232,6 +243,7 @@ pub(crate) fn tcp_with_data(
     data: &[u8],
 ) -> Vec<u8> {
     const WORDS: u8 = 5;
+
     let mut segment = [from.port(), to.port()].map(u16::to_be_bytes).concat();
     segment.put_u32(header.sequence);
     segment.put_u32(header.acknowledgement);
@@ -254,10 +266,10 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-fn put_ethernet(at: &mut impl BufMut, destination: Mac, source: Mac, ethertype: u16) {
-    at.put_slice(&destination.0);
-    at.put_slice(&source.0);
-    at.put_u16(ethertype);
+fn put_ethernet(out: &mut impl BufMut, destination: Mac, source: Mac, ethertype: u16) {
+    out.put_slice(&destination.0);
+    out.put_slice(&source.0);
+    out.put_u16(ethertype);
 }
 
 /// The MAC address of an IPv6 multicast group (RFC 2464 §7).
@@ -269,8 +281,7 @@ fn multicast_mac(group: Ipv6Addr) -> Mac {
 /// The checksum over the pseudo-header and message, in network byte order (RFC 4443 §2.3, RFC 8200 §8.1).
 fn icmpv6_checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
     let pseudo = [[0, 0, 0, message.len() as u8], [0, 0, 0, ICMPV6]].concat();
-    let (source, destination) = (source.octets(), destination.octets());
-    internet_checksum(&[&source, &destination, &pseudo, message])
+    internet_checksum(&[&source.octets(), &destination.octets(), &pseudo, message])
 }
 
 /// The RFC 1071 checksum, in network byte order. Only the last part may have an odd length.

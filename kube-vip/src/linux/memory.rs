@@ -20,22 +20,31 @@ const MMAP_THRESHOLD: libc::c_int = 64 << 10;
 pub(crate) fn total(root: &Path) -> Option<u64> {
     let text = read_to_string(root.join("proc/meminfo")).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+    let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kibibytes << 10)
 }
 
 /// The lowest limit of this process's cgroup and its visible ancestors, in bytes. `root` contains /proc and /sys.
 pub(crate) fn cgroup_limit(root: &Path) -> Option<u64> {
     let cgroups = read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let limit = |line: &str| {
-        let (mount, file, path) = match line.split_once(':')?.1.split_once(":/")? {
-            ("", path) => ("sys/fs/cgroup", "memory.max", path),
-            ("memory", path) => ("sys/fs/cgroup/memory", "memory.limit_in_bytes", path),
-            _ => return None,
-        };
-        let read = |cgroup| read_to_string(root.join(mount).join(cgroup).join(file)).ok();
-        Path::new(path).ancestors().filter_map(|cgroup| read(cgroup)?.trim().parse().ok()).min()
+    cgroups.lines().filter_map(|line| hierarchy_limit(root, line)).min()
+}
+
+/// The lowest limit in the hierarchy that a line of `/proc/self/cgroup` names.
+fn hierarchy_limit(root: &Path, line: &str) -> Option<u64> {
+    let (_id, rest) = line.split_once(':')?;
+    let (controllers, path) = rest.split_once(":/")?;
+    let (mount, file) = match controllers {
+        "" => ("sys/fs/cgroup", "memory.max"),
+        "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+        _ => return None,
     };
-    cgroups.lines().filter_map(limit).min()
+
+    let limits = Path::new(path).ancestors().filter_map(|cgroup| {
+        let text = read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
+        text.trim().parse().ok()
+    });
+    limits.min()
 }
 
 /// Makes all threads share one malloc arena, so that they reuse each other's freed memory. Call this before spawning
@@ -86,9 +95,13 @@ unsafe extern "C" fn drop_read_only_pages(
         let headers = std::slice::from_raw_parts(object.dlpi_phdr, object.dlpi_phnum.into());
         (object.dlpi_addr as usize, headers)
     };
-    // Writable segments may differ from the file, so they must stay.
-    let constant = |flags| flags & libc::PF_W == 0;
-    for part in headers.iter().filter(|it| it.p_type == libc::PT_LOAD && constant(it.p_flags)) {
+
+    for part in headers {
+        // Writable segments may differ from the file, so they must stay.
+        if part.p_type != libc::PT_LOAD || part.p_flags & libc::PF_W != 0 {
+            continue;
+        }
+
         // SAFETY: `sysconf` takes only an integer.
         let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.unsigned_abs() as usize;
         let from = start + part.p_vaddr as usize;

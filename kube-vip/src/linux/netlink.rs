@@ -56,6 +56,10 @@ pub enum NetlinkError {
 }
 
 impl NetlinkError {
+    fn no_answer(action: &str) -> Self {
+        Self::NoAnswer { action: action.to_owned() }
+    }
+
     /// The kernel's error number, if it gave one.
     pub fn errno(&self) -> Option<i32> {
         match self {
@@ -88,13 +92,16 @@ impl Requests {
         message: RouteNetlinkMessage,
     ) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
         const MAX_ATTEMPTS: u32 = 5;
+
         for _ in 0..MAX_ATTEMPTS {
-            let (answers, whole) = self.exchange(action, message.clone(), NLM_F_DUMP).await?;
-            if whole {
+            let (answers, is_consistent) =
+                self.exchange(action, message.clone(), NLM_F_DUMP).await?;
+            if is_consistent {
                 return Ok(answers);
             }
             debug!(action, "netlink dump was interrupted; retrying");
         }
+
         // Accept an inconsistent dump: the change's event will correct it.
         self.exchange(action, message, NLM_F_DUMP).await.map(|(answers, _)| answers)
     }
@@ -125,52 +132,59 @@ impl Requests {
         message: RouteNetlinkMessage,
         flags: u16,
     ) -> Result<(Vec<RouteNetlinkMessage>, bool), NetlinkError> {
-        let no_answer = || NetlinkError::NoAnswer { action: action.to_owned() };
         let payload = NetlinkPayload::InnerMessage(Compact(message));
         let mut request = NetlinkMessage::new(NetlinkHeader::default(), payload);
         request.header.flags = NLM_F_REQUEST | flags;
+
         let kernel = SocketAddr::new(0, 0);
-        let replies = self.handle.request(request, kernel).map_err(|_| no_answer())?;
+        let replies =
+            self.handle.request(request, kernel).map_err(|_| NetlinkError::no_answer(action))?;
         tokio::time::timeout(REQUEST_TIMEOUT, collect(action, replies))
             .await
-            .map_err(|_| no_answer())?
+            .map_err(|_| NetlinkError::no_answer(action))?
     }
 }
 
 /// Removes an interface's clsact qdisc, unless that would delete another program's filters.
 pub(crate) async fn delete_clsact(ifindex: u32) -> Result<(), NetlinkError> {
     let requests = Requests::open()?;
-    let at = |parent| {
-        let mut message = TcMessage::with_index(ifindex.cast_signed());
-        message.header.parent = parent;
-        message
-    };
     for minor in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
         let parent = TcHandle { major: TcHandle::CLSACT.major, minor };
-        let query = RouteNetlinkMessage::GetTrafficFilter(at(parent));
+        let query = RouteNetlinkMessage::GetTrafficFilter(tc_message(ifindex, parent));
         if !requests.dump("list the filters at clsact", query).await?.is_empty() {
             return Ok(());
         }
     }
-    let message = RouteNetlinkMessage::DelQueueDiscipline(at(TcHandle::CLSACT));
+
+    let message = RouteNetlinkMessage::DelQueueDiscipline(tc_message(ifindex, TcHandle::CLSACT));
     requests.change("remove the clsact qdisc", message, 0).await
+}
+
+fn tc_message(ifindex: u32, parent: TcHandle) -> TcMessage {
+    let mut message = TcMessage::with_index(ifindex.cast_signed());
+    message.header.parent = parent;
+    message
 }
 
 /// The indices of the interfaces that have an XDP program.
 pub(crate) async fn links_with_xdp() -> Result<Vec<u32>, NetlinkError> {
     let query = RouteNetlinkMessage::GetLink(LinkMessage::default());
     let links = Requests::open()?.dump("list the interfaces", query).await?;
-    let is_program = |attribute: &LinkAttribute| match attribute {
-        LinkAttribute::Xdp(xdp) => xdp.iter().any(|it| matches!(it, LinkXdp::ProgId(_))),
-        _ => false,
-    };
-    let index = |message| match message {
-        RouteNetlinkMessage::NewLink(link) if link.attributes.iter().any(is_program) => {
-            Some(link.header.index)
+
+    let mut indices = Vec::new();
+    for message in links {
+        if let RouteNetlinkMessage::NewLink(link) = message
+            && link.attributes.iter().any(is_xdp_program)
+        {
+            indices.push(link.header.index);
         }
-        _ => None,
-    };
-    Ok(links.into_iter().filter_map(index).collect())
+    }
+    Ok(indices)
+}
+
+fn is_xdp_program(attribute: &LinkAttribute) -> bool {
+    let LinkAttribute::Xdp(xdp) = attribute else { return false };
+    xdp.iter().any(|detail| matches!(detail, LinkXdp::ProgId(_)))
 }
 
 /// Sets an interface's `IPV4_DEVCONF_*` parameter (include/uapi/linux/ip.h). This works even if `/proc/sys` is
@@ -178,18 +192,22 @@ pub(crate) async fn links_with_xdp() -> Result<Vec<u32>, NetlinkError> {
 pub(crate) fn set_ipv4_parameter(interface: u32, number: u16, value: u32) -> io::Result<()> {
     /// `IFLA_INET_CONF`.
     const CONF: u16 = 1;
-    let bytes = |kind, content| {
-        let attribute = DefaultNla::new(kind, content);
-        let mut bytes = vec![0; attribute.buffer_len()];
-        attribute.emit(&mut bytes);
-        bytes
-    };
-    let conf = bytes(CONF, bytes(number, value.to_ne_bytes().to_vec()));
+
+    let parameter = encode_attribute(number, value.to_ne_bytes().to_vec());
+    let conf = encode_attribute(CONF, parameter);
     let of_ipv4 = AfSpecUnspec::Other(DefaultNla::new(libc::AF_INET as u16, conf));
+
     let mut link = LinkMessage::default();
     link.header.index = interface;
     link.attributes = vec![LinkAttribute::AfSpecUnspec(vec![of_ipv4])];
     request_blocking(RouteNetlinkMessage::SetLink(link))
+}
+
+fn encode_attribute(kind: u16, content: Vec<u8>) -> Vec<u8> {
+    let attribute = DefaultNla::new(kind, content);
+    let mut bytes = vec![0; attribute.buffer_len()];
+    attribute.emit(&mut bytes);
+    bytes
 }
 
 /// Sends one request, for callers that are not async: the kernel answers within the system call.
@@ -197,8 +215,10 @@ pub(super) fn send_now(message: RouteNetlinkMessage, flags: u16) -> io::Result<S
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | flags;
     request.finalize();
+
     let mut bytes = vec![0; request.buffer_len()];
     request.serialize(&mut bytes);
+
     let socket = Socket::new(NETLINK_ROUTE)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     socket.send(&bytes, 0)?;
@@ -233,9 +253,10 @@ fn request_blocking(message: RouteNetlinkMessage) -> io::Result<()> {
     let (answer, _) = send_now(message, NLM_F_ACK)?.recv_from_full()?;
     let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer);
     match answer.map_err(io::Error::other)?.payload {
-        NetlinkPayload::Error(error) => error
-            .code
-            .map_or(Ok(()), |code| Err(io::Error::from_raw_os_error(code.get().saturating_abs()))),
+        NetlinkPayload::Error(error) => match error.code {
+            Some(code) => Err(io::Error::from_raw_os_error(code.get().saturating_abs())),
+            None => Ok(()),
+        },
         NetlinkPayload::InnerMessage(_) => Ok(()),
         _ => Err(io::Error::other("no netlink reply from the kernel")),
     }
@@ -247,10 +268,13 @@ async fn collect(
     replies: impl Stream<Item = NetlinkMessage<Compact>>,
 ) -> Result<(Vec<RouteNetlinkMessage>, bool), NetlinkError> {
     let mut replies = std::pin::pin!(replies);
-    let (mut answers, mut whole, mut ended) = (Vec::new(), true, false);
+    let mut answers = Vec::new();
+    let mut is_consistent = true;
+    let mut has_ended = false;
+
     while let Some(reply) = replies.next().await {
-        whole &= reply.header.flags & NLM_F_DUMP_INTR == 0;
-        ended = reply.header.flags & NLM_F_MULTIPART == 0;
+        is_consistent &= reply.header.flags & NLM_F_DUMP_INTR == 0;
+        has_ended = reply.header.flags & NLM_F_MULTIPART == 0;
         match reply.payload {
             NetlinkPayload::InnerMessage(Compact(message)) => answers.push(message),
             NetlinkPayload::Error(error) => {
@@ -259,16 +283,13 @@ async fn collect(
                     return Err(NetlinkError::Refused { action: action.to_owned(), cause });
                 }
             }
-            NetlinkPayload::Done(_) => ended = true,
-            NetlinkPayload::Overrun(_) => whole = false,
+            NetlinkPayload::Done(_) => has_ended = true,
+            NetlinkPayload::Overrun(_) => is_consistent = false,
             _ => {}
         }
     }
-    if ended {
-        Ok((answers, whole))
-    } else {
-        Err(NetlinkError::NoAnswer { action: action.to_owned() })
-    }
+
+    if has_ended { Ok((answers, is_consistent)) } else { Err(NetlinkError::no_answer(action)) }
 }
 
 impl Drop for Requests {
@@ -294,14 +315,22 @@ pub(crate) struct Events {
 impl Events {
     /// Subscribes to `groups`, with a receive buffer of `buffer` bytes.
     pub(crate) fn open(groups: &[MulticastGroup], buffer: usize) -> Result<Self, NetlinkError> {
-        let open = |cause| NetlinkError::Open { purpose: "events", cause };
-        let (mut connection, _, messages) = proto::new_connection(NETLINK_ROUTE).map_err(open)?;
+        Self::subscribe(groups, buffer)
+            .map_err(|cause| NetlinkError::Open { purpose: "events", cause })
+    }
+
+    fn subscribe(groups: &[MulticastGroup], buffer: usize) -> io::Result<Self> {
+        let (mut connection, _, messages) = proto::new_connection(NETLINK_ROUTE)?;
         let socket = connection.socket_mut().socket_mut();
-        socket.bind_auto().map_err(open)?;
-        groups.iter().try_for_each(|group| socket.add_membership(*group as u32)).map_err(open)?;
+        socket.bind_auto()?;
+        for group in groups {
+            socket.add_membership(*group as u32)?;
+        }
+
         // Exceeding `net.core.rmem_max` needs `CAP_NET_ADMIN`. A smaller buffer is acceptable.
         let _ = setsockopt(socket, sockopt::RcvBuf, &buffer);
         let _ = setsockopt(socket, sockopt::RcvBufForce, &buffer);
+
         let messages = messages.map(|(message, _): (_, SocketAddr)| message).boxed();
         Ok(Self { messages, task: tokio::spawn(connection) })
     }
@@ -340,13 +369,13 @@ impl Drop for Events {
 /// The local address in a message. On a point-to-point link `IFA_ADDRESS` is the peer's
 /// (`include/uapi/linux/if_addr.h`).
 pub(crate) fn local_address(message: &AddressMessage) -> Option<IpAddr> {
-    let mut end = None;
+    let mut fallback = None;
     for attribute in &message.attributes {
         match attribute {
             AddressAttribute::Local(address) => return Some(*address),
-            AddressAttribute::Address(address) => end = Some(*address),
+            AddressAttribute::Address(address) => fallback = Some(*address),
             _ => {}
         }
     }
-    end
+    fallback
 }

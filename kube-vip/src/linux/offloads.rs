@@ -17,11 +17,18 @@ const NAME_WORDS: usize = 8;
 
 /// A device and all below it, such as a bond's ports.
 pub(crate) fn with_lower_devices(device: &str) -> Vec<String> {
-    let entries = fs::read_dir(Path::new("/sys/class/net").join(device)).into_iter().flatten();
-    let lower = entries.flatten().filter_map(|entry| {
-        Some(with_lower_devices(entry.file_name().to_str()?.strip_prefix("lower_")?))
-    });
-    std::iter::once(device.to_owned()).chain(lower.flatten()).collect()
+    let mut devices = vec![device.to_owned()];
+    let Ok(entries) = fs::read_dir(Path::new("/sys/class/net").join(device)) else {
+        return devices;
+    };
+
+    for entry in entries.flatten() {
+        if let Some(lower) = entry.file_name().to_str().and_then(|name| name.strip_prefix("lower_"))
+        {
+            devices.extend(with_lower_devices(lower));
+        }
+    }
+    devices
 }
 
 /// Whether an XDP program would turn off the hypervisor's offloads for all that the device receives. `ethtool -k` does
@@ -45,15 +52,21 @@ pub(crate) fn is_on(device: &str, feature: &str) -> io::Result<bool> {
     let (bit, blocks) = locate(device, feature)?;
     // A block has the words `available`, `requested`, `active` and `never_changed`.
     let words = ethtool(device, &[ETHTOOL_GFEATURES, blocks as u32], 4 * blocks)?;
-    Ok(words[4 * (bit / 32) + 2] & 1 << (bit % 32) != 0)
+    let active = words[4 * (bit / 32) + 2];
+    Ok(active & 1 << (bit % 32) != 0)
 }
 
 pub(crate) fn switch_off(device: &str, feature: &str) -> io::Result<()> {
     let (bit, blocks) = locate(device, feature)?;
-    // A block has the words `valid` and `requested`.
-    let changes = (0..blocks).flat_map(|block| [u32::from(block == bit / 32) << (bit % 32), 0]);
-    let request: Vec<_> = [ETHTOOL_SFEATURES, blocks as u32].into_iter().chain(changes).collect();
+
+    let mut request = vec![ETHTOOL_SFEATURES, blocks as u32];
+    for block in 0..blocks {
+        // A block has the words `valid` and `requested`.
+        let valid = if block == bit / 32 { 1 << (bit % 32) } else { 0 };
+        request.extend([valid, 0]);
+    }
     ethtool(device, &request, 0)?;
+
     if is_on(device, feature)? { Err(io::Error::other("the driver keeps it on")) } else { Ok(()) }
 }
 
@@ -62,6 +75,7 @@ fn locate(device: &str, feature: &str) -> io::Result<(usize, usize)> {
     let set = 1 << ETH_SS_FEATURES;
     let [first, second] = if cfg!(target_endian = "little") { [set, 0] } else { [0, set] };
     let count = ethtool(device, &[ETHTOOL_GSSET_INFO, 0, first, second], 1)?[0];
+
     let request = [ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count];
     let names = ethtool(device, &request, NAME_WORDS * count as usize)?;
     let bit = names.chunks(NAME_WORDS).position(|words| {
@@ -74,12 +88,14 @@ fn locate(device: &str, feature: &str) -> io::Result<(usize, usize)> {
 /// Sends a command, and returns the `results` words that the kernel writes after it.
 fn ethtool(device: &str, command: &[u32], results: usize) -> io::Result<Vec<u32>> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+
     let mut words = [command, &vec![0; results]].concat();
     let ifr_ifru = libc::__c_anonymous_ifr_ifru { ifru_data: words.as_mut_ptr().cast() };
     let mut request = libc::ifreq { ifr_name: [0; libc::IFNAMSIZ], ifr_ifru };
     for (to, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(device.bytes()) {
         *to = libc::c_char::from_ne_bytes([byte]);
     }
+
     // SAFETY: the request and its words outlive the call. Each command above leaves room for its whole result, since
     // the number of features is a constant of the kernel.
     if unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw mut request) } < 0 {

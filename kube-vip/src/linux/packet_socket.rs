@@ -132,7 +132,9 @@ impl AsyncPacketSocket {
     pub(crate) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(u32, usize)> {
         loop {
             let (length, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), buffer)?;
-            if let Some(from) = from.filter(|it| it.pkttype() != libc::PACKET_OUTGOING) {
+            if let Some(from) = from
+                && from.pkttype() != libc::PACKET_OUTGOING
+            {
                 return Ok((from.ifindex() as u32, length.min(buffer.len())));
             }
         }

@@ -28,7 +28,9 @@ pub(crate) fn drop_unneeded(keep_sys_admin: bool) {
 
 /// Like [`drop_unneeded`], but lets commands such as `killall -0` look for other users' processes.
 pub(crate) fn drop_unneeded_except_kill(keep_sys_admin: bool) {
-    keep_only(&(&needed(keep_sys_admin) | &[Capability::CAP_KILL].into()));
+    let mut needed = needed(keep_sys_admin);
+    needed.insert(Capability::CAP_KILL);
+    keep_only(&needed);
 }
 
 fn needed(keep_sys_admin: bool) -> HashSet<Capability> {
@@ -59,6 +61,7 @@ fn try_keep_only(needed: &HashSet<Capability>) -> Result<(), caps::errors::CapsE
     for set in [CapSet::Ambient, CapSet::Inheritable] {
         caps::clear(None, set)?;
     }
+
     let kept = &caps::read(None, CapSet::Permitted)? & needed;
     let effective = &caps::read(None, CapSet::Effective)? & needed;
     caps::set(None, CapSet::Effective, &effective)?;

@@ -31,8 +31,8 @@ impl Prober {
         let mut buffer = [0; 128];
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             if let Some(frame) = self.0.receive(&mut buffer, left)?
-                && let Some(((address, mac), destination)) =
-                    frames::claim(frame).zip(frame.first_chunk())
+                && let Some((address, mac)) = frames::claim(frame)
+                && let Some(destination) = frame.first_chunk()
             {
                 each(Reply { address, mac, destination: Mac(*destination) });
             }

@@ -24,16 +24,11 @@ pub struct Usage {
 
 /// Reads the current resource usage. Unavailable values are zero.
 pub fn usage() -> Usage {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    Usage {
-        open_files: open_files(),
-        ..parse(
-            &read("/proc/self/stat"),
-            &read("/proc/self/status"),
-            &read("/proc/self/limits"),
-            &read("/proc/stat"),
-        )
-    }
+    let open_files = open_files();
+    let [stat, status, limits, system] =
+        ["/proc/self/stat", "/proc/self/status", "/proc/self/limits", "/proc/stat"]
+            .map(|path| fs::read_to_string(path).unwrap_or_default());
+    Usage { open_files, ..parse(&stat, &status, &limits, &system) }
 }
 
 /// Each VIP has a descriptor, and listing 10,000 of them would delay a handover.
@@ -52,25 +47,33 @@ fn open_files() -> u64 {
 }
 
 fn parse(stat: &str, status: &str, limits: &str, system: &str) -> Usage {
-    // The second field is the program's name in parentheses and may hold anything.
-    let fields: Vec<&str> =
-        stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
-    let ticks = |number: usize| {
-        let field = fields.get(number - 3).and_then(|field| field.parse::<f64>().ok());
-        field.unwrap_or_default() / USER_HZ
-    };
-    let number = |text: &str, name: &str, word: usize| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-        line.split_whitespace().nth(word).and_then(|word| word.parse::<u64>().ok()).unwrap_or(0)
-    };
+    const USER_TIME: usize = 14;
+    const SYSTEM_TIME: usize = 15;
+    const START_TIME: usize = 22;
+
     Usage {
-        cpu: ticks(14) + ticks(15),
-        resident: number(status, "VmRSS:", 0) * 1024,
-        virtual_memory: number(status, "VmSize:", 0) * 1024,
+        cpu: seconds(stat, USER_TIME) + seconds(stat, SYSTEM_TIME),
+        resident: number_after(status, "VmRSS:") * 1024,
+        virtual_memory: number_after(status, "VmSize:") * 1024,
         open_files: 0,
-        most_files: number(limits, "Max open files", 0),
-        started: number(system, "btime", 0) as f64 + ticks(22),
+        most_files: number_after(limits, "Max open files"),
+        started: number_after(system, "btime") as f64 + seconds(stat, START_TIME),
     }
+}
+
+/// Converts a field of `/proc/self/stat`, numbered as in `proc(5)`, from clock ticks.
+fn seconds(stat: &str, field: usize) -> f64 {
+    // The second field is the program's name in parentheses and may hold anything.
+    let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
+    let ticks =
+        after_name.split_whitespace().nth(field - 3).and_then(|word| word.parse::<f64>().ok());
+    ticks.unwrap_or_default() / USER_HZ
+}
+
+/// The first number on the line that begins with `name`.
+fn number_after(text: &str, name: &str) -> u64 {
+    let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+    line.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -8,13 +8,16 @@ const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 
 /// The header for a TCP connection between two addresses of one IP version.
 pub(crate) fn header(version: ProxyProtocol, client: SocketAddr, server: SocketAddr) -> Vec<u8> {
-    let (source, destination) = (client.ip().to_canonical(), server.ip().to_canonical());
+    let source = client.ip().to_canonical();
+    let destination = server.ip().to_canonical();
     let ports = [client.port(), server.port()];
+
     if version == ProxyProtocol::V1 {
         let family = if source.is_ipv4() { "TCP4" } else { "TCP6" };
         return format!("PROXY {family} {source} {destination} {} {}\r\n", ports[0], ports[1])
             .into_bytes();
     }
+
     let addresses = [source, destination].map(|address| match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),

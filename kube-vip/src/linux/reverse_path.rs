@@ -21,6 +21,7 @@ pub(crate) fn strict<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<&'
 /// The device of the preferred IPv4 default route. Routes are listed by address, so a full table is not read.
 fn default_device() -> Option<String> {
     const ANY: &str = "00000000";
+
     let routes = BufReader::new(File::open("/proc/net/route").ok()?);
     let line = routes.lines().nth(1)?.ok()?;
     let mut fields = line.split_whitespace();
@@ -29,13 +30,14 @@ fn default_device() -> Option<String> {
 }
 
 pub(crate) fn notices<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<String> {
-    let notice = |name: &String| {
-        format!(
+    let mut notices = Vec::new();
+    for name in strict(interfaces) {
+        notices.push(format!(
             "net.ipv4.conf.{name}.rp_filter is 1 (strict): packets for local backends are \
              dropped if the route to the client uses another device; set it to 2 (loose)"
-        )
-    };
-    strict(interfaces).into_iter().map(notice).collect()
+        ));
+    }
+    notices
 }
 
 /// Reads an interface's `rp_filter`, or 0 on error. The kernel uses the maximum of this and the value for `all`

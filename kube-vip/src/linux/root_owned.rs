@@ -9,24 +9,34 @@ pub(crate) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin
 
 /// Finds a program that only root can change.
 pub(crate) fn program(name: &str) -> Result<PathBuf, String> {
-    let is_executable =
-        |path: &PathBuf| fs::metadata(path).is_ok_and(|it| it.is_file() && it.mode() & 0o111 != 0);
-    let path = PATH.split(':').map(|directory| Path::new(directory).join(name)).find(is_executable);
-    let path = path.ok_or_else(|| format!("{name} does not exist or is not executable"))?;
-    check(&path).map(|()| path)
+    let mut candidates = PATH.split(':').map(|directory| Path::new(directory).join(name));
+    let Some(path) = candidates.find(|path| is_executable(path)) else {
+        return Err(format!("{name} does not exist or is not executable"));
+    };
+
+    check(&path)?;
+    Ok(path)
+}
+
+fn is_executable(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.mode() & 0o111 != 0)
 }
 
 /// Checks the file, and every directory and symbolic link on the way to it.
 pub(crate) fn check(path: &Path) -> Result<(), String> {
     let failed = |error| format!("failed to inspect {}: {error}", path.display());
+
     // This also rejects loops of links.
     fs::metadata(path).map_err(failed)?;
     let absolute = path::absolute(path).map_err(failed)?;
+
     for part in Vec::from_iter(absolute.ancestors()).into_iter().rev() {
-        let (metadata, shown) = (fs::symlink_metadata(part).map_err(failed)?, part.display());
+        let metadata = fs::symlink_metadata(part).map_err(failed)?;
+        let shown = part.display();
         if metadata.uid() != 0 {
             return Err(format!("{shown} is not owned by root; run `chown root {shown}`"));
         }
+
         let others =
             if metadata.gid() == 0 { libc::S_IWOTH } else { libc::S_IWOTH | libc::S_IWGRP };
         let is_sticky = metadata.is_dir() && metadata.mode() & libc::S_ISVTX != 0;

@@ -34,8 +34,9 @@ pub(crate) fn lacks_volume() -> bool {
 }
 
 fn choose(is_read_only: impl Fn(&Path) -> bool) -> &'static str {
-    let there = |directory: &str| is_read_only(Path::new(directory));
-    if there(DEFAULT_RUN_DIR) && !there(SHARED_MEMORY) { SHARED_MEMORY } else { DEFAULT_RUN_DIR }
+    let needs_fallback =
+        is_read_only(Path::new(DEFAULT_RUN_DIR)) && !is_read_only(Path::new(SHARED_MEMORY));
+    if needs_fallback { SHARED_MEMORY } else { DEFAULT_RUN_DIR }
 }
 
 /// Whether the path, or its nearest existing ancestor, is on a read-only file system.
@@ -83,16 +84,24 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
 /// Whether a file is locked by a process that cannot be an agent: one that is not root, or that exited after passing
 /// on its descriptor. `/proc/locks` lists only processes in this PID namespace (`proc_locks(5)`).
 pub(crate) fn is_held_by_others(file: &File) -> bool {
-    let Ok(meta) = file.metadata() else { return false };
-    let holders = || -> Vec<u32> {
-        let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
-        locks.lines().filter_map(|line| holder(line, meta.dev(), meta.ino())).collect()
-    };
-    let may_be_agent =
-        |pid: &u32| fs::metadata(format!("/proc/{pid}")).is_ok_and(|it| it.uid() == 0);
-    let found = holders();
+    let Ok(metadata) = file.metadata() else { return false };
+    let found = holders(&metadata);
+    if found.is_empty() || found.iter().any(|pid| runs_as_root(*pid)) {
+        return false;
+    }
+
     // Read again, in case an agent has just exited and another has taken the lock.
-    !found.is_empty() && !found.iter().any(may_be_agent) && holders() == found
+    holders(&metadata) == found
+}
+
+/// The processes that hold a lock on a file.
+fn holders(file: &fs::Metadata) -> Vec<u32> {
+    let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
+    locks.lines().filter_map(|line| holder(line, file.dev(), file.ino())).collect()
+}
+
+fn runs_as_root(pid: u32) -> bool {
+    fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == 0)
 }
 
 /// Parses a line of `/proc/locks`, and returns the PID if it holds a lock on this file.
@@ -103,9 +112,11 @@ fn holder(line: &str, device: u64, inode: u64) -> Option<u32> {
         return None;
     }
     let pid = words.nth(2)?.parse().ok()?;
-    let mut directory = words.next()?.split(':');
-    let mut number = |radix| u64::from_str_radix(directory.next()?, radix).ok();
-    let (major, minor, node) = (number(16)?, number(16)?, number(10)?);
+
+    let mut file_id = words.next()?.split(':');
+    let major = u64::from_str_radix(file_id.next()?, 16).ok()?;
+    let minor = u64::from_str_radix(file_id.next()?, 16).ok()?;
+    let node: u64 = file_id.next()?.parse().ok()?;
     (libc::makedev(major as u32, minor as u32) == device && node == inode).then_some(pid)
 }
 

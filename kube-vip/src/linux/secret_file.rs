@@ -10,10 +10,12 @@ pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
     let mut name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?.to_owned();
     name.push(".new");
     let new = path.with_file_name(name);
-    match fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    if let Err(error) = fs::remove_file(&new)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
     }
+
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
@@ -24,24 +26,28 @@ pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
 pub(crate) fn exposure(path: &Path) -> Option<String> {
     const READ: u32 = 0o4;
     const ENTER: u32 = 0o1;
+
     let location = fs::canonicalize(path).ok()?;
-    let may = |path: &Path, right: u32| {
-        fs::metadata(path).is_ok_and(|it| {
-            // Assume that only root is in group 0.
-            let group = if it.gid() == 0 { 0 } else { right << 3 };
-            it.mode() & (right | group) != 0
-        })
-    };
-    let is_open =
-        may(&location, READ) && location.ancestors().skip(1).all(|above| may(above, ENTER));
-    is_open.then(|| {
-        let (path, mode) =
-            (path.display(), fs::metadata(&location).map_or(0, |it| it.mode() & 0o777));
-        format!(
-            "{path} has mode {mode:04o}: other users of this host can read the secret and use \
-             it to take over every VIP; run `chmod 600 {path}`"
-        )
-    })
+    let is_exposed = others_may(&location, READ)
+        && location.ancestors().skip(1).all(|parent| others_may(parent, ENTER));
+    if !is_exposed {
+        return None;
+    }
+
+    let path = path.display();
+    let mode = fs::metadata(&location).map_or(0, |metadata| metadata.mode() & 0o777);
+    Some(format!(
+        "{path} has mode {mode:04o}: other users of this host can read the secret and use \
+         it to take over every VIP; run `chmod 600 {path}`"
+    ))
+}
+
+/// Whether users other than root have a permission, given as its bit for "others".
+fn others_may(path: &Path, permission: u32) -> bool {
+    let Ok(metadata) = fs::metadata(path) else { return false };
+    // Assume that only root is in group 0.
+    let group = if metadata.gid() == 0 { 0 } else { permission << 3 };
+    metadata.mode() & (permission | group) != 0
 }
 
 #[cfg(test)]

@@ -18,8 +18,8 @@ struct Socket {
 pub(crate) fn tcp_listeners() -> BTreeSet<SocketAddr> {
     let mut listeners = BTreeSet::new();
     for path in ["/proc/net/tcp", "/proc/net/tcp6"] {
-        listeners
-            .extend(read(path).take_while(|socket| socket.is_listening).map(|socket| socket.local));
+        let sockets = read(path).take_while(|socket| socket.is_listening);
+        listeners.extend(sockets.map(|socket| socket.local));
     }
     listeners
 }

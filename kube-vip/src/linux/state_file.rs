@@ -110,16 +110,20 @@ impl StateFile {
         path: &Path,
         content: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        path.parent().map_or(Ok(()), run_dir::make)?;
+        if let Some(dir) = path.parent() {
+            run_dir::make(dir)?;
+        }
         // An interrupted write may have left it. `create_new` reports a failure.
         let _ = fs::remove_file(path);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+
         let header = Header {
             format: FORMAT,
             boot: boot_id()?,
             scope: self.scope.clone(),
             written: seconds_since_boot(),
         };
+
         let mut out = HashingWriter { file, hash: Context::new(&SHA256) };
         out.write_all(format!("{}\n", serde_json::to_string(&header)?).as_bytes())?;
         content(&mut out)?;
@@ -144,39 +148,49 @@ impl StateFile {
         // Opening a FIFO would block.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         let mut file = match OpenOptions::new().read(true).custom_flags(flags).open(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(StateFileError::Missing),
-            result => result.map_err(StateFileError::Io),
-        }?;
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(StateFileError::Missing);
+            }
+            Err(error) => return Err(StateFileError::Io(error)),
+        };
+
         let metadata = file.metadata()?;
         let is_private = metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o077 == 0;
         if !metadata.is_file() || !is_private {
             return Err(StateFileError::Untrusted);
         }
+
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
         let (header, content) = parse(bytes)?;
+
         if header.boot != boot_id()? {
             return Err(StateFileError::OtherBoot);
         }
         if header.scope != self.scope {
             return Err(StateFileError::OtherScope);
         }
-        Ok((content, Duration::from_secs(seconds_since_boot().saturating_sub(header.written))))
+
+        let age = seconds_since_boot().saturating_sub(header.written);
+        Ok((content, Duration::from_secs(age)))
     }
 }
 
 fn parse(mut bytes: Vec<u8>) -> Result<(Header, Vec<u8>), StateFileError> {
-    let header_end = bytes.iter().position(|it| *it == b'\n').ok_or(StateFileError::Corrupt)?;
+    let header_end = bytes.iter().position(|byte| *byte == b'\n').ok_or(StateFileError::Corrupt)?;
     let header: Header =
         serde_json::from_slice(&bytes[..header_end]).map_err(|_| StateFileError::Corrupt)?;
     if header.format != FORMAT {
         return Err(StateFileError::Format(header.format));
     }
+
     let end = bytes.len().saturating_sub(CHECKSUM_LENGTH);
     let (covered, checksum) = bytes.split_at(end);
     if end < header_end + 2 || checksum != checksum_line(digest(&SHA256, covered)).as_bytes() {
         return Err(StateFileError::Corrupt);
     }
+
     bytes.truncate(end - 1);
     bytes.drain(..=header_end);
     Ok((header, bytes))

@@ -30,20 +30,23 @@ pub(crate) fn list(ifindex: u32, ingress: bool) -> io::Result<Vec<Filter>> {
 /// Whether an `ingress` qdisc has clsact's place. It runs the filters of both directions at ingress
 /// (`net/sched/sch_ingress.c`, `ingress_tcf_block`).
 pub(crate) fn has_ingress_qdisc(ifindex: u32) -> bool {
-    // `TCA_KIND` is the first attribute.
-    let is_ingress = |payload: &[u8]| {
-        let ([_, index, _, _, _, _], kind) = payload.as_chunks().0.split_first_chunk()?;
-        let is_ours = u32::from_ne_bytes(*index) == ifindex;
-        (is_ours && kind.as_flattened().starts_with(b"ingress\0")).then_some(())
-    };
     let query = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
-    dump_now(query, 1, is_ingress).is_ok_and(|found| !found.is_empty())
+    let found = dump_now(query, 1, |payload| is_ingress_qdisc(payload, ifindex).then_some(()));
+    found.is_ok_and(|found| !found.is_empty())
+}
+
+fn is_ingress_qdisc(payload: &[u8], ifindex: u32) -> bool {
+    let (words, _) = payload.as_chunks();
+    // `TCA_KIND` is the first attribute.
+    let Some(([_, index, _, _, _, _], kind)) = words.split_first_chunk() else { return false };
+    u32::from_ne_bytes(*index) == ifindex && kind.as_flattened().starts_with(b"ingress\0")
 }
 
 /// Reads only `struct tcmsg` (include/uapi/linux/rtnetlink.h), so that unknown options cannot hide a filter.
 fn parse(payload: &[u8]) -> Option<Filter> {
-    let [_, _, handle, _, info] = payload.as_chunks().0.first_chunk()?.map(u32::from_ne_bytes);
-    let is_kube_vip = payload.windows(NAME.len()).any(|it| it == NAME);
+    let (words, _) = payload.as_chunks();
+    let [_, _, handle, _, info] = words.first_chunk()?.map(u32::from_ne_bytes);
+    let is_kube_vip = payload.windows(NAME.len()).any(|window| window == NAME);
     // Each priority is listed once without a handle.
     (handle != 0).then_some(Filter { priority: (info >> 16) as u16, handle, is_kube_vip })
 }

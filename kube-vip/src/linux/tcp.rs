@@ -58,22 +58,29 @@ fn open(
     prepare: impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<Socket> {
     let is_dual_stack = address.is_ipv6() && address.ip().is_unspecified() && !is_ipv6_only;
-    let attempt = |address: SocketAddr| {
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-        socket.set_reuse_address(true)?;
-        if address.is_ipv6() {
-            socket.set_only_v6(!is_dual_stack)?;
-        }
-        socket.set_nonblocking(true)?;
-        prepare(&socket)?;
-        socket.bind(&address.into()).map(|()| socket)
-    };
-    attempt(address).or_else(|error| match error.raw_os_error() {
+    open_at(address, is_dual_stack, &prepare).or_else(|error| match error.raw_os_error() {
         Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL) if is_dual_stack => {
-            attempt((Ipv4Addr::UNSPECIFIED, address.port()).into())
+            open_at((Ipv4Addr::UNSPECIFIED, address.port()).into(), false, &prepare)
         }
         _ => Err(error),
     })
+}
+
+fn open_at(
+    address: SocketAddr,
+    is_dual_stack: bool,
+    prepare: &dyn Fn(&Socket) -> io::Result<()>,
+) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_reuse_address(true)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(!is_dual_stack)?;
+    }
+    socket.set_nonblocking(true)?;
+    prepare(&socket)?;
+
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
 /// Enables TCP MD5 signatures (RFC 2385) for `remote`, whose port is ignored. Call this before `connect` or `listen`.
@@ -85,6 +92,7 @@ pub(crate) fn sign_with_md5(socket: &Socket, remote: SocketAddr, key: &[u8]) -> 
     // length, an interface, the key.
     const LENGTH: usize = 130;
     const KEY: usize = 136;
+
     let mut option = [0; KEY + 80];
     let family = match remote {
         SocketAddr::V4(v4) => {
@@ -100,13 +108,14 @@ pub(crate) fn sign_with_md5(socket: &Socket, remote: SocketAddr, key: &[u8]) -> 
     option[..2].copy_from_slice(&(family as u16).to_ne_bytes());
     option[LENGTH..][..2].copy_from_slice(&(key.len() as u16).to_ne_bytes());
     option.get_mut(KEY..KEY + key.len()).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(key);
-    let (value, length) = (option.as_ptr().cast(), option.len() as libc::socklen_t);
+
+    let value = option.as_ptr().cast();
+    let length = option.len() as libc::socklen_t;
     // SAFETY: the kernel copies `length` bytes from `option`, which outlives the call.
     let result = unsafe {
         libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_MD5SIG, value, length)
     };
-    let refused = |errno| {
+    nix::errno::Errno::result(result).map(drop).map_err(|errno| {
         io::Error::other(format!("failed to enable TCP MD5 (requires CONFIG_TCP_MD5SIG): {errno}"))
-    };
-    nix::errno::Errno::result(result).map(drop).map_err(refused)
+    })
 }

@@ -21,12 +21,13 @@ use crate::config::Trust;
 pub(crate) struct Settings {
     trust: Trust,
     verifies_name: bool,
-    made: Option<(Option<SystemTime>, Arc<ClientConfig>)>,
+    /// The configuration, and the modification time of the CA file from which it was built.
+    cached: Option<(Option<SystemTime>, Arc<ClientConfig>)>,
 }
 
 impl Settings {
     pub(crate) fn new(trust: Trust) -> Self {
-        Self { trust, verifies_name: true, made: None }
+        Self { trust, verifies_name: true, cached: None }
     }
 
     /// Accepts any certificate that the CA has issued.
@@ -36,7 +37,7 @@ impl Settings {
 
     /// Returns the current configuration, rebuilding it if needed.
     pub(crate) fn get(&mut self) -> Result<Arc<ClientConfig>, String> {
-        let changed = match &self.trust {
+        let modified = match &self.trust {
             Trust::Anybody => None,
             Trust::CaFile(path) => {
                 let metadata = std::fs::metadata(path);
@@ -44,14 +45,15 @@ impl Settings {
                 metadata.modified().ok()
             }
         };
-        match &self.made {
-            Some((at, config)) if *at == changed => Ok(Arc::clone(config)),
-            _ => {
-                let config = Arc::new(build_config(&self.trust, self.verifies_name)?);
-                self.made = Some((changed, Arc::clone(&config)));
-                Ok(config)
-            }
+        if let Some((time, config)) = &self.cached
+            && *time == modified
+        {
+            return Ok(Arc::clone(config));
         }
+
+        let config = Arc::new(build_config(&self.trust, self.verifies_name)?);
+        self.cached = Some((modified, Arc::clone(&config)));
+        Ok(config)
     }
 }
 
@@ -68,6 +70,7 @@ fn build_config(trust: &Trust, verifies_name: bool) -> Result<ClientConfig, Stri
             if verifies_name { verifier } else { Arc::new(AcceptAnyName(verifier)) }
         }
     };
+
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
@@ -87,11 +90,13 @@ pub(crate) fn check_ca_file(path: &Path) -> Result<(), String> {
 fn read_roots(path: &Path) -> Result<RootCertStore, String> {
     let shown = path.display();
     let bytes = std::fs::read(path).map_err(|error| format!("{shown}: {error}"))?;
+
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&bytes) {
         let certificate = certificate.map_err(|error| format!("{shown}: {error}"))?;
         roots.add(certificate).map_err(|error| format!("{shown}: {error}"))?;
     }
+
     if roots.is_empty() {
         return Err(format!("{shown}: no certificate found"));
     }

@@ -57,14 +57,14 @@ pub(crate) async fn answer(
 ) -> io::Result<()> {
     let (program, arguments, timeout) = read(&mut stream).await?;
     let command = Command { program, arguments, timeout };
-    let result = match is_listed(&command) {
-        true => tokio::select! {
+
+    let result = if is_listed(&command) {
+        tokio::select! {
             result = super::run_here(&command) => result,
             _ = stream.read_u8() => return Ok(()),
-        },
-        false => Err(CommandError::Failed(
-            "the configuration file does not list this command".to_owned(),
-        )),
+        }
+    } else {
+        Err(CommandError::Failed("the configuration file does not list this command".to_owned()))
     };
     write(&mut stream, &result).await
 }

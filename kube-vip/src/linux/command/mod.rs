@@ -45,13 +45,16 @@ pub(crate) async fn run(command: &Command) -> Result<(), CommandError> {
 }
 
 async fn run_here(command: &Command) -> Result<(), CommandError> {
-    let (command, (sender, result)) = (command.clone(), oneshot::channel());
+    let command = command.clone();
+    let (sender, result) = oneshot::channel();
+
     // Even starting a program can block, on a hung file system.
     let thread = std::thread::Builder::new().spawn(move || match spawn(&command) {
         Ok(mut child) => {
             let status = wait(&mut child, command.timeout, || sender.is_closed());
             // A process in uninterruptible sleep must not delay the result.
-            let _ = (sender.send(status.map_err(CommandError::Failed)), child.wait());
+            let _ = sender.send(status);
+            let _ = child.wait();
         }
         Err(error) => drop(sender.send(Err(error))),
     });
@@ -62,7 +65,8 @@ async fn run_here(command: &Command) -> Result<(), CommandError> {
 }
 
 fn spawn(command: &Command) -> Result<Child, CommandError> {
-    process::Command::new(root_owned::program(&command.program).map_err(CommandError::Failed)?)
+    let program = root_owned::program(&command.program).map_err(CommandError::Failed)?;
+    process::Command::new(program)
         .args(&command.arguments)
         // The agent's environment may hold secrets.
         .env_clear()
@@ -82,23 +86,28 @@ fn wait(
     child: &mut Child,
     timeout: Duration,
     is_cancelled: impl Fn() -> bool,
-) -> Result<ExitStatus, String> {
-    let failed = |error| format!("failed to wait for the command: {error}");
+) -> Result<ExitStatus, CommandError> {
     let Some(deadline) = Instant::now().checked_add(timeout) else {
-        return child.wait().map_err(failed);
+        return child.wait().map_err(|error| wait_failed(&error));
     };
+
     loop {
-        if let Some(status) = child.try_wait().map_err(failed)? {
+        if let Some(status) = child.try_wait().map_err(|error| wait_failed(&error))? {
             return Ok(status);
         }
         if Instant::now() >= deadline || is_cancelled() {
-            killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL).map_err(|error| {
-                format!("timeout after {timeout:?}; failed to kill it: {error}")
-            })?;
-            return Err(format!("timeout after {timeout:?}"));
+            let message = match killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL) {
+                Ok(()) => format!("timeout after {timeout:?}"),
+                Err(error) => format!("timeout after {timeout:?}; failed to kill it: {error}"),
+            };
+            return Err(CommandError::Failed(message));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+fn wait_failed(error: &io::Error) -> CommandError {
+    CommandError::Failed(format!("failed to wait for the command: {error}"))
 }
 
 #[cfg(test)]

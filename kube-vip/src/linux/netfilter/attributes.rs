@@ -10,14 +10,14 @@ pub(super) struct Attributes<'b>(pub(super) &'b mut Vec<u8>);
 
 impl Attributes<'_> {
     pub(super) fn bytes(&mut self, kind: u16, value: &[u8]) -> &mut Self {
-        self.with(kind, |it| it.0.extend(value))
+        self.with(kind, |out| out.0.extend(value))
     }
 
     /// Appends a NUL-terminated string.
     pub(super) fn text(&mut self, kind: u16, value: &str) -> &mut Self {
-        self.with(kind, |it| {
-            it.0.extend(value.as_bytes());
-            it.0.push(0);
+        self.with(kind, |out| {
+            out.0.extend(value.as_bytes());
+            out.0.push(0);
         })
     }
 
@@ -37,6 +37,7 @@ impl Attributes<'_> {
         let start = self.0.len();
         self.0.extend([0; HEADER]);
         inner(&mut Attributes(self.0));
+
         let length = (self.0.len() - start) as u16;
         self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
         self.0[start + 2..start + HEADER].copy_from_slice(&kind.to_ne_bytes());
@@ -49,6 +50,7 @@ impl Attributes<'_> {
 pub(super) fn all(mut attributes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     /// `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER`.
     const FLAGS: u16 = 0xc000;
+
     std::iter::from_fn(move || {
         let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
         let kind = u16::from_ne_bytes(*attributes.get(2..)?.first_chunk()?);

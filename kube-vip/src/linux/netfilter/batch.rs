@@ -11,6 +11,18 @@ const NF_TABLES: u16 = 10;
 const BEGIN: u16 = 16;
 const END: u16 = 17;
 
+/// Message types (`enum nf_tables_msg_types`).
+const NEW_TABLE: u16 = 0;
+const GET_TABLE: u16 = 1;
+const DELETE_TABLE: u16 = 2;
+const NEW_CHAIN: u16 = 3;
+const DELETE_CHAIN: u16 = 5;
+const NEW_RULE: u16 = 6;
+const DELETE_RULE: u16 = 8;
+const NEW_SET: u16 = 9;
+const NEW_ELEMENTS: u16 = 12;
+const DELETE_ELEMENTS: u16 = 14;
+
 /// The offset of `nlmsg_flags`.
 const FLAGS: usize = 6;
 const REQUEST: u16 = libc::NLM_F_REQUEST as u16;
@@ -23,6 +35,18 @@ const ANONYMOUS: u32 = 0x1;
 const CONSTANT: u32 = 0x2;
 const MAP: u32 = 0x8;
 const TIMEOUT: u32 = 0x10;
+
+/// Hook numbers of the IP families (`enum nf_inet_hooks`).
+const PRE_ROUTING: u32 = 0;
+const LOCAL_IN: u32 = 1;
+const FORWARD: u32 = 2;
+const LOCAL_OUT: u32 = 3;
+const POST_ROUTING: u32 = 4;
+/// Hook numbers of the `netdev` family (`enum nf_dev_hooks`).
+const INGRESS: u32 = 0;
+const EGRESS: u32 = 1;
+/// `NF_ARP_OUT`.
+const ARP_OUT: u32 = 1;
 
 /// An nftables address family (`NFPROTO_*`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,27 +165,28 @@ impl Batch {
     pub(crate) fn add_table(&mut self, table: Table<'_>, owned: bool) {
         /// `NFT_TABLE_F_OWNER` and `NFT_TABLE_F_PERSIST`.
         const OWNED: u32 = 0x2 | 0x4;
-        self.message(0, table.family, CREATE, |it| {
-            it.text(1, table.name);
+
+        self.message(NEW_TABLE, table.family, CREATE, |out| {
+            out.text(1, table.name);
             if owned {
-                it.u32(2, OWNED);
+                out.u32(2, OWNED);
             }
         });
     }
 
     /// Deletes a table and its contents.
     pub(crate) fn delete_table(&mut self, table: Table<'_>) {
-        self.message(2, table.family, 0, |it| {
-            it.text(1, table.name);
+        self.message(DELETE_TABLE, table.family, 0, |out| {
+            out.text(1, table.name);
         });
     }
 
     /// Creates a base chain, or a regular chain if `hook` is `None`.
     pub(crate) fn add_chain(&mut self, table: Table<'_>, name: &str, hook: Option<Hook<'_>>) {
-        self.message(3, table.family, CREATE, |it| {
-            it.text(1, table.name).text(3, name);
+        self.message(NEW_CHAIN, table.family, CREATE, |out| {
+            out.text(1, table.name).text(3, name);
             if let Some(hook) = hook {
-                it.nest(4, |it| hook.write(it)).text(7, hook.purpose());
+                out.nest(4, |out| hook.write(out)).text(7, hook.chain_type());
             }
         });
     }
@@ -169,11 +194,12 @@ impl Batch {
     /// Adds a rule at a chain's end.
     pub(crate) fn add_rule(&mut self, table: Table<'_>, chain: &str, rule: &[Expression<'_>]) {
         const ELEMENT: u16 = 1;
-        self.message(6, table.family, CREATE | APPEND, |it| {
-            it.text(1, table.name).text(2, chain);
-            it.nest(4, |it| {
+
+        self.message(NEW_RULE, table.family, CREATE | APPEND, |out| {
+            out.text(1, table.name).text(2, chain);
+            out.nest(4, |out| {
                 for expression in rule {
-                    it.nest(ELEMENT, |it| expression.write(it));
+                    out.nest(ELEMENT, |out| expression.write(out));
                 }
             });
         });
@@ -181,27 +207,28 @@ impl Batch {
 
     /// Flushes a chain.
     pub(crate) fn empty_chain(&mut self, table: Table<'_>, chain: &str) {
-        self.message(8, table.family, 0, |it| {
-            it.text(1, table.name).text(2, chain);
+        self.message(DELETE_RULE, table.family, 0, |out| {
+            out.text(1, table.name).text(2, chain);
         });
     }
 
     /// Deletes a chain that no rule refers to.
     pub(crate) fn delete_chain(&mut self, table: Table<'_>, chain: &str) {
-        self.message(5, table.family, 0, |it| {
-            it.text(1, table.name).text(3, chain);
+        self.message(DELETE_CHAIN, table.family, 0, |out| {
+            out.text(1, table.name).text(3, chain);
         });
     }
 
     pub(crate) fn delete_rule(&mut self, table: Table<'_>, chain: &str, handle: u64) {
-        self.message(8, table.family, 0, |it| {
-            it.text(1, table.name).text(2, chain).u64(3, handle);
+        self.message(DELETE_RULE, table.family, 0, |out| {
+            out.text(1, table.name).text(2, chain).u64(3, handle);
         });
     }
 
     pub(crate) fn add_set(&mut self, table: Table<'_>, set: Set<'_>) {
-        let flags = if set.map { MAP } else { 0 } | if set.timeout { TIMEOUT } else { 0 };
-        self.set(table, set, flags);
+        let map = if set.map { MAP } else { 0 };
+        let timeout = if set.timeout { TIMEOUT } else { 0 };
+        self.write_set(table, set, map | timeout);
     }
 
     /// Creates an anonymous map from each index in `verdicts` to its verdict. The next rule must use the map, which
@@ -215,45 +242,50 @@ impl Batch {
         const INTEGER: u32 = 4;
         /// A netlink attribute is limited to 64 KiB.
         const BATCH_SIZE: usize = 500;
+
         let set = Set { name: UNNAMED, kind: INTEGER, length: 4, map: true, timeout: false };
-        let number = self.set(table, set, MAP | ANONYMOUS | CONSTANT);
+        let number = self.write_set(table, set, MAP | ANONYMOUS | CONSTANT);
+
         let elements: Vec<_> = (0u32..).map(u32::to_ne_bytes).zip(verdicts).collect();
-        for some in elements.chunks(BATCH_SIZE) {
-            let some = some.iter().map(|(key, verdict)| Element {
+        for chunk in elements.chunks(BATCH_SIZE) {
+            let chunk = chunk.iter().map(|(key, verdict)| Element {
                 key,
                 verdict: Some(**verdict),
                 lifetime: None,
             });
-            self.elements(table, UNNAMED, Some(number), some);
+            self.write_elements(table, UNNAMED, Some(number), chunk);
         }
         AnonymousSet(number)
     }
 
-    fn set(&mut self, table: Table<'_>, set: Set<'_>, flags: u32) -> u32 {
+    /// Returns the set's id within the batch.
+    fn write_set(&mut self, table: Table<'_>, set: Set<'_>, flags: u32) -> u32 {
         const VERDICTS: u32 = 0xffff_ff00;
+
         self.sets += 1;
         let number = self.sets;
-        self.message(9, table.family, CREATE, |it| {
-            it.text(1, table.name).text(2, set.name).u32(3, flags);
-            it.u32(4, set.kind).u32(5, set.length);
+
+        self.message(NEW_SET, table.family, CREATE, |out| {
+            out.text(1, table.name).text(2, set.name).u32(3, flags);
+            out.u32(4, set.kind).u32(5, set.length);
             if set.map {
-                it.u32(6, VERDICTS);
+                out.u32(6, VERDICTS);
             }
-            it.u32(10, number);
+            out.u32(10, number);
             if flags & ANONYMOUS != 0 {
                 /// The type and length of the user data that tells `nft` that keys are in host byte order.
                 const KEYS: [u8; 2] = [0, 4];
-                it.bytes(13, &[&KEYS[..], &1u32.to_ne_bytes()].concat());
+                out.bytes(13, &[&KEYS[..], &1u32.to_ne_bytes()].concat());
             }
         });
         number
     }
 
     pub(crate) fn add_element(&mut self, table: Table<'_>, set: &str, element: Element<'_>) {
-        self.elements(table, set, None, [element].into_iter());
+        self.write_elements(table, set, None, [element].into_iter());
     }
 
-    fn elements<'e>(
+    fn write_elements<'e>(
         &mut self,
         table: Table<'_>,
         set: &str,
@@ -261,15 +293,16 @@ impl Batch {
         elements: impl Iterator<Item = Element<'e>>,
     ) {
         const ELEMENT: u16 = 1;
-        self.message(12, table.family, CREATE, |it| {
-            it.text(1, table.name).text(2, set);
-            it.nest(3, |it| {
+
+        self.message(NEW_ELEMENTS, table.family, CREATE, |out| {
+            out.text(1, table.name).text(2, set);
+            out.nest(3, |out| {
                 for element in elements {
-                    it.nest(ELEMENT, |it| element.write(it));
+                    out.nest(ELEMENT, |out| element.write(out));
                 }
             });
             if let Some(number) = number {
-                it.u32(4, number);
+                out.u32(4, number);
             }
         });
     }
@@ -284,7 +317,7 @@ impl Batch {
     ) {
         self.sets += 1;
         let number = self.sets;
-        self.message(9, table.family, CREATE, |out| {
+        self.message(NEW_SET, table.family, CREATE, |out| {
             out.text(1, table.name).text(2, keys.name).u32(3, MAP);
             out.u32(4, keys.kind).u32(5, keys.length);
             out.u32(6, kind).u32(7, length).u32(10, number);
@@ -292,13 +325,13 @@ impl Batch {
     }
 
     pub(crate) fn add_value(&mut self, table: Table<'_>, map: &str, key: &[u8], value: &[u8]) {
-        self.message(12, table.family, CREATE, |out| {
+        self.message(NEW_ELEMENTS, table.family, CREATE, |out| {
             write_element(out.text(1, table.name).text(2, map), key, Some(value));
         });
     }
 
     pub(crate) fn delete_element(&mut self, table: Table<'_>, set: &str, key: &[u8]) {
-        self.message(14, table.family, 0, |out| {
+        self.message(DELETE_ELEMENTS, table.family, 0, |out| {
             write_element(out.text(1, table.name).text(2, set), key, None);
         });
     }
@@ -309,15 +342,15 @@ impl Batch {
 
     /// Flushes a set.
     pub(crate) fn empty_set(&mut self, table: Table<'_>, set: &str) {
-        self.message(14, table.family, 0, |it| {
-            it.text(1, table.name).text(2, set);
+        self.message(DELETE_ELEMENTS, table.family, 0, |out| {
+            out.text(1, table.name).text(2, set);
         });
     }
 
     /// Builds a standalone `NFT_MSG_GETTABLE` request.
     pub(super) fn query(table: Table<'_>) -> Vec<u8> {
-        request(NF_TABLES << 8 | 1, ACK.into(), table.family as u8, |it| {
-            it.text(1, table.name);
+        request(NF_TABLES << 8 | GET_TABLE, ACK.into(), table.family as u8, |out| {
+            out.text(1, table.name);
         })
     }
 
@@ -382,6 +415,7 @@ impl Batch {
         bytes.extend([0; 8]);
         bytes.extend([family, 0]);
         bytes.extend(resource.to_be_bytes());
+
         content(&mut Attributes(bytes));
         pad(bytes);
         let length = (bytes.len() - self.last) as u32;
@@ -416,45 +450,47 @@ pub(super) fn request(
 impl Hook<'_> {
     fn write(self, out: &mut Attributes<'_>) {
         const DEVICE: u16 = 1;
+
         // Plain filter chains use priority 0: an accept does not skip other chains, so order is irrelevant. The first
         // NAT chain to match wins, so ours precede the usual -100 and 100 (`NF_IP_PRI_NAT_DST`, `NF_IP_PRI_NAT_SRC`).
         let (number, priority) = match self {
-            Self::Ingress(_) => (0, 0),
-            Self::Egress(_) | Self::ArpOutput => (1, 0),
-            Self::Ipv6Output => (3, 0),
-            Self::Input => (1, 0),
-            Self::InputFirst => (1, -310),
-            Self::InputLast => (1, 310),
-            Self::BeforeSourceNat => (4, 90),
-            Self::Prerouting => (0, -150),
-            Self::PreroutingFirst => (0, -310),
-            Self::PreroutingLast => (0, 310),
-            Self::OutputFirst => (3, -410),
-            Self::Reroute => (3, -140),
-            Self::AfterConntrack => (0, -190),
-            Self::TranslateArriving => (0, -101),
-            Self::TranslateArrivingFirst => (0, -102),
-            Self::BeforeForward => (2, -1),
-            Self::AfterForward => (2, 1),
-            Self::TranslateOwn => (3, -101),
-            Self::TranslateLeaving => (4, 99),
-            Self::TranslateLeavingFirst => (4, 98),
-            Self::AfterSourceNat => (4, 310),
+            Self::Ingress(_) => (INGRESS, 0),
+            Self::Egress(_) => (EGRESS, 0),
+            Self::ArpOutput => (ARP_OUT, 0),
+            Self::Ipv6Output => (LOCAL_OUT, 0),
+            Self::Input => (LOCAL_IN, 0),
+            Self::InputFirst => (LOCAL_IN, -310),
+            Self::InputLast => (LOCAL_IN, 310),
+            Self::BeforeSourceNat => (POST_ROUTING, 90),
+            Self::Prerouting => (PRE_ROUTING, -150),
+            Self::PreroutingFirst => (PRE_ROUTING, -310),
+            Self::PreroutingLast => (PRE_ROUTING, 310),
+            Self::OutputFirst => (LOCAL_OUT, -410),
+            Self::Reroute => (LOCAL_OUT, -140),
+            Self::AfterConntrack => (PRE_ROUTING, -190),
+            Self::TranslateArriving => (PRE_ROUTING, -101),
+            Self::TranslateArrivingFirst => (PRE_ROUTING, -102),
+            Self::BeforeForward => (FORWARD, -1),
+            Self::AfterForward => (FORWARD, 1),
+            Self::TranslateOwn => (LOCAL_OUT, -101),
+            Self::TranslateLeaving => (POST_ROUTING, 99),
+            Self::TranslateLeavingFirst => (POST_ROUTING, 98),
+            Self::AfterSourceNat => (POST_ROUTING, 310),
         };
+
         out.u32(1, number).u32(2, i32::cast_unsigned(priority));
         if let Self::Egress(devices) | Self::Ingress(devices) = self
             && !devices.is_empty()
         {
-            out.nest(4, |it| {
+            out.nest(4, |list| {
                 for device in devices {
-                    it.text(DEVICE, device);
+                    list.text(DEVICE, device);
                 }
             });
         }
     }
 
-    /// The chain's type.
-    fn purpose(self) -> &'static str {
+    fn chain_type(self) -> &'static str {
         match self {
             Self::TranslateArriving
             | Self::TranslateArrivingFirst
@@ -484,9 +520,9 @@ impl Hook<'_> {
 
 impl Element<'_> {
     fn write(&self, out: &mut Attributes<'_>) {
-        out.nest(1, |it| expression::value(it, self.key));
+        out.nest(1, |data| expression::value(data, self.key));
         if let Some(verdict) = self.verdict {
-            out.nest(2, |it| expression::verdict(it, verdict));
+            out.nest(2, |data| expression::verdict(data, verdict));
         }
         if let Some(lifetime) = self.lifetime {
             out.u64(4, lifetime.as_millis() as u64);

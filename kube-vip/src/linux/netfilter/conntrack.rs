@@ -59,14 +59,22 @@ pub(crate) fn delete_connections(addresses: &[IpAddr], only: impl Fn(&Connection
     if addresses.is_empty() {
         return;
     }
-    let is_selected = |it: &Connection| {
-        it.addresses.iter().any(|address| addresses.contains(address)) && only(it)
+
+    let is_selected = |connection: &Connection| {
+        connection.addresses.iter().any(|address| addresses.contains(address)) && only(connection)
     };
-    let list = || addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",");
     match tokio::task::block_in_place(|| Filter::open()?.delete_connections(is_selected)) {
-        Ok(count) => info!(count, addresses = %list(), "deleted conntrack entries"),
-        Err(error) => warn!(addresses = %list(), %error, "failed to delete conntrack entries"),
+        Ok(count) => {
+            info!(count, addresses = %comma_separated(addresses), "deleted conntrack entries");
+        }
+        Err(error) => {
+            warn!(addresses = %comma_separated(addresses), %error, "failed to delete conntrack entries");
+        }
     }
+}
+
+fn comma_separated(addresses: &[IpAddr]) -> String {
+    addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(",")
 }
 
 impl Filter {
@@ -76,7 +84,9 @@ impl Filter {
         mut each: impl FnMut(Connection),
     ) -> Result<(), NetfilterError> {
         self.dump(&request(GET, libc::NLM_F_DUMP as u16, 0, |_| ()), MAX_DATAGRAM, |message| {
-            Connection::read(message).into_iter().for_each(&mut each);
+            if let Some(connection) = Connection::read(message) {
+                each(connection);
+            }
         })
     }
 
@@ -100,10 +110,15 @@ impl Filter {
     /// Deletes the matching conntrack entries, and returns their number. Their next packet starts a new connection.
     pub(crate) fn delete_connections(
         &self,
-        these: impl Fn(&Connection) -> bool,
+        is_selected: impl Fn(&Connection) -> bool,
     ) -> Result<usize, NetfilterError> {
         let mut found = Vec::new();
-        self.connections(|it| found.extend(Some(it).filter(&these)))?;
+        self.connections(|connection| {
+            if is_selected(&connection) {
+                found.push(connection);
+            }
+        })?;
+
         for connection in &found {
             match self.send(&connection.deletion()) {
                 // The entry has already expired.
@@ -122,6 +137,7 @@ impl Connection {
         let (protocol, client, target) = parse_tuple(name)?;
         let (_, server, answered) = parse_tuple(attributes::find(message, REPLY)?)?;
         let addresses = [client, target, server, answered].map(|end| end.ip());
+
         let status = attributes::find(message, STATUS).and_then(<[u8]>::last);
         let is_replied = status.is_none_or(|bits| bits & SEEN_REPLY != 0);
         let state = TCP_STATE.into_iter().try_fold(message, attributes::find);
@@ -143,8 +159,8 @@ impl Connection {
     /// Builds the request that deletes this entry.
     fn deletion(&self) -> Vec<u8> {
         let family = if self.target.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-        request(DELETE, libc::NLM_F_ACK as u16, family as u8, |it: &mut Attributes<'_>| {
-            it.bytes(ORIGINAL | attributes::NESTED, &self.name);
+        request(DELETE, libc::NLM_F_ACK as u16, family as u8, |out: &mut Attributes<'_>| {
+            out.bytes(ORIGINAL | attributes::NESTED, &self.name);
         })
     }
 }
@@ -193,19 +209,27 @@ pub fn conntrack(bytes: &[u8]) {
 
 /// Protocol, source and destination of one direction.
 fn parse_tuple(tuple: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
-    let (ip, proto) = (attributes::find(tuple, 1)?, attributes::find(tuple, 2)?);
-    let address = |v4: u16, v6: u16| -> Option<IpAddr> {
-        match attributes::find(ip, v4) {
-            Some(octets) => Some(Ipv4Addr::from(<[u8; 4]>::try_from(octets).ok()?).into()),
-            None => {
-                Some(Ipv6Addr::from(<[u8; 16]>::try_from(attributes::find(ip, v6)?).ok()?).into())
-            }
-        }
-    };
-    let port = |kind| Some(u16::from_be_bytes(attributes::find(proto, kind)?.try_into().ok()?));
-    let source = SocketAddr::new(address(1, 3)?, port(2)?);
-    let destination = SocketAddr::new(address(2, 4)?, port(3)?);
-    Some((*attributes::find(proto, 1)?.first()?, source, destination))
+    let ip = attributes::find(tuple, 1)?;
+    let transport = attributes::find(tuple, 2)?;
+
+    let protocol = *attributes::find(transport, 1)?.first()?;
+    let source = SocketAddr::new(parse_address(ip, 1, 3)?, parse_port(transport, 2)?);
+    let destination = SocketAddr::new(parse_address(ip, 2, 4)?, parse_port(transport, 3)?);
+    Some((protocol, source, destination))
+}
+
+fn parse_address(ip: &[u8], ipv4_kind: u16, ipv6_kind: u16) -> Option<IpAddr> {
+    if let Some(octets) = attributes::find(ip, ipv4_kind) {
+        let octets: [u8; 4] = octets.try_into().ok()?;
+        return Some(Ipv4Addr::from(octets).into());
+    }
+
+    let octets: [u8; 16] = attributes::find(ip, ipv6_kind)?.try_into().ok()?;
+    Some(Ipv6Addr::from(octets).into())
+}
+
+fn parse_port(transport: &[u8], kind: u16) -> Option<u16> {
+    attributes::find(transport, kind)?.try_into().ok().map(u16::from_be_bytes)
 }
 
 #[cfg(test)]

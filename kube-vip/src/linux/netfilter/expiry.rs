@@ -25,7 +25,11 @@ pub(crate) fn add_set(batch: &mut Batch, table: Table<'_>) {
 /// Keeps the table's rules in force for `lifetime`, or for ever.
 pub(crate) fn refresh(batch: &mut Batch, table: Table<'_>, lifetime: Option<Duration>) {
     batch.empty_set(table, SET);
-    for key in ETHERTYPES.iter().filter(|_| lifetime != Some(Duration::ZERO)) {
+    if lifetime == Some(Duration::ZERO) {
+        return;
+    }
+
+    for key in &ETHERTYPES {
         batch.add_element(table, SET, Element { key, verdict: None, lifetime });
     }
 }

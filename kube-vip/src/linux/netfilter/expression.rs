@@ -11,8 +11,10 @@ const DATA: u16 = 2;
 /// `NFT_REG_VERDICT`: writing this register issues a verdict.
 const VERDICT_REGISTER: u32 = 0;
 
-/// `NFT_PAYLOAD_NETWORK_HEADER`.
+/// `enum nft_payload_bases`.
+const LINK_HEADER: u32 = 0;
 const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
 
 /// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
 const IPV4: u32 = 2;
@@ -235,142 +237,191 @@ pub(super) const UNNAMED: &str = "__map%d";
 
 impl Expression<'_> {
     pub(super) fn write(&self, out: &mut Attributes<'_>) {
-        let mut put = |name: &str, data: &dyn Fn(&mut Attributes<'_>)| {
-            out.text(NAME, name).nest(DATA, |it| data(it));
-        };
-        match *self {
-            Self::Load(what, to) => put("meta", &|it| {
-                it.u32(1, to.number()).u32(2, what as u32);
-            }),
-            Self::Packet { offset, length, to } => put("payload", &|it| {
-                it.u32(1, to.number()).u32(2, NETWORK_HEADER).u32(3, offset).u32(4, length);
-            }),
-            Self::Segment { offset, length, to } => put("payload", &|it| {
-                const TRANSPORT_HEADER: u32 = 2;
-                it.u32(1, to.number()).u32(2, TRANSPORT_HEADER).u32(3, offset).u32(4, length);
-            }),
-            Self::Track(what, to) => put("ct", &|it| {
-                /// `IP_CT_DIR_ORIGINAL`.
-                const ORIGINAL: &[u8] = &[0];
-                it.u32(1, to.number()).u32(2, what as u32);
-                if matches!(
-                    what,
-                    ConntrackKey::TargetPort | ConntrackKey::Target4 | ConntrackKey::Target6
-                ) {
-                    it.bytes(3, ORIGINAL);
-                }
-            }),
-            Self::Mask(register, bits) => put("bitwise", &|it| {
-                let (register, nothing) = (register.number(), vec![0; bits.len()]);
-                it.u32(1, register).u32(2, register).u32(3, bits.len() as u32);
-                it.nest(4, |it| value(it, bits)).nest(5, |it| value(it, &nothing));
-            }),
-            Self::SetBits(register, bits) => put("bitwise", &|out| {
-                let others: Vec<u8> = bits.iter().map(|byte| !byte).collect();
-                out.u32(1, register.number()).u32(2, register.number()).u32(3, bits.len() as u32);
-                out.nest(4, |mask| value(mask, &others)).nest(5, |xor| value(xor, bits));
-            }),
-            Self::Value(register, map) => put("lookup", &|out| {
-                out.text(1, map).u32(2, register.number()).u32(3, register.number());
-            }),
-            Self::Frame { offset, length, to } => put("payload", &|out| {
-                out.u32(1, to.number()).u32(2, 0).u32(3, offset).u32(4, length);
-            }),
-            Self::Put(to, bytes) => put("immediate", &|it| {
-                it.u32(1, to.number()).nest(2, |it| value(it, bytes));
-            }),
-            Self::Hash { from, length, seed, slots } => put("hash", &|it| {
-                it.u32(1, from.number()).u32(2, Register::One.number());
-                it.u32(3, length).u32(4, slots).u32(5, seed);
-            }),
-            Self::NetworkOrder(register) => put("byteorder", &|it| {
-                const HTON: u32 = 1;
-                let register = register.number();
-                it.u32(1, register).u32(2, register).u32(3, HTON).u32(4, 8).u32(5, 8);
-            }),
-            Self::Compare(from, how, bytes) => put("cmp", &|it| {
-                it.u32(1, from.number()).u32(2, how as u32).nest(3, |it| value(it, bytes));
-            }),
-            Self::In(from, set) => put("lookup", &|it| {
-                it.text(1, set).u32(2, from.number());
-            }),
-            Self::Map(from, map) => put("lookup", &|it| {
-                it.text(1, map).u32(2, from.number()).u32(3, VERDICT_REGISTER);
-            }),
-            Self::MapUnnamed(from, map) => put("lookup", &|it| {
-                it.text(1, UNNAMED).u32(2, from.number()).u32(3, VERDICT_REGISTER).u32(4, map.0);
-            }),
-            Self::Translate { v4, address, port } => put("nat", &|it| {
-                const DESTINATION: u32 = 1;
-                it.u32(1, DESTINATION).u32(2, if v4 { IPV4 } else { IPV6 });
-                it.u32(3, address.number()).u32(5, port.number());
-            }),
-            Self::SourceNat { v4, address, ports: [first, last] } => put("nat", &|it| {
-                it.u32(1, 0).u32(2, if v4 { IPV4 } else { IPV6 });
-                it.u32(3, address.number()).u32(5, first.number()).u32(6, last.number());
-            }),
-            Self::Duplicate(to) => put("dup", &|it| {
-                it.u32(1, to.number());
-            }),
-            Self::DuplicateFrame(interface) => put("dup", &|it| {
-                it.u32(2, interface.number());
-            }),
-            Self::SetMac { offset } => put("payload", &|it| {
-                it.u32(2, 0).u32(3, offset).u32(4, 6).u32(5, Register::One.number());
-            }),
-            Self::SourceMac(to) => put("payload", &|it| {
-                it.u32(1, to.number()).u32(2, 0).u32(3, 6).u32(4, 6);
-            }),
-            Self::Masquerade => put("masq", &|it| {
-                /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`, which avoids port collisions between simultaneous connections.
-                const RANDOM: u32 = 0x10;
-                it.u32(1, RANDOM);
-            }),
-            Self::SetMark(from) => put("meta", &|it| {
-                it.u32(2, Meta::Mark as u32).u32(3, from.number());
-            }),
-            Self::Forward { v4, address, interface } => put("fwd", &|it| {
-                it.u32(1, interface.number())
-                    .u32(2, address.number())
-                    .u32(3, if v4 { IPV4 } else { IPV6 });
-            }),
-            Self::SetPriority(from) => put("meta", &|it| {
-                it.u32(2, Meta::Priority as u32).u32(3, from.number());
-            }),
-            Self::SetHeader { v4, offset, length, is_address } => put("payload", &|it| {
-                it.u32(2, NETWORK_HEADER)
-                    .u32(3, offset)
-                    .u32(4, length)
-                    .u32(5, Register::One.number());
-                // `NFT_PAYLOAD_CSUM_INET` with its offset, and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`.
-                it.u32(6, v4.into()).u32(7, if v4 { 10 } else { 0 }).u32(8, is_address.into());
-            }),
-            Self::SetTrace(from) => put("meta", &|it| {
-                const NFTRACE: u32 = 12;
-                it.u32(2, NFTRACE).u32(3, from.number());
-            }),
-            Self::SetConnectionMark(from) => put("ct", &|it| {
-                it.u32(2, ConntrackKey::Mark as u32).u32(4, from.number());
-            }),
-            Self::ClampMss(from) => put("exthdr", &|it| {
-                const MSS: u8 = 2;
-                const TCP_OPTION: u32 = 1;
-                it.bytes(2, &[MSS]).u32(3, 2).u32(4, 2).u32(6, TCP_OPTION).u32(7, from.number());
-            }),
-            Self::Refuse(how) => put("reject", &|it| {
-                let (kind, code) = match how {
-                    RejectWith::Reset => (1, 0),
-                    RejectWith::Unreachable4 => (0, 3),
-                    RejectWith::Unreachable6 => (0, 4),
-                };
-                it.u32(1, kind).bytes(2, &[code]);
-            }),
-            Self::Count => put("counter", &|_| ()),
-            Self::Do(what) => put("immediate", &|it| {
-                it.u32(1, VERDICT_REGISTER).nest(2, |it| verdict(it, what));
-            }),
+        out.text(NAME, self.name()).nest(DATA, |data| self.write_data(data));
+    }
+
+    /// The kernel's name for this type of expression.
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Load(..) | Self::SetMark(_) | Self::SetPriority(_) | Self::SetTrace(_) => "meta",
+            Self::Packet { .. }
+            | Self::Segment { .. }
+            | Self::Frame { .. }
+            | Self::SourceMac(_)
+            | Self::SetMac { .. }
+            | Self::SetHeader { .. } => "payload",
+            Self::Track(..) | Self::SetConnectionMark(_) => "ct",
+            Self::Mask(..) | Self::SetBits(..) => "bitwise",
+            Self::Value(..) | Self::In(..) | Self::Map(..) | Self::MapUnnamed(..) => "lookup",
+            Self::Put(..) | Self::Do(_) => "immediate",
+            Self::Hash { .. } => "hash",
+            Self::NetworkOrder(_) => "byteorder",
+            Self::Compare(..) => "cmp",
+            Self::Translate { .. } | Self::SourceNat { .. } => "nat",
+            Self::Masquerade => "masq",
+            Self::Duplicate(_) | Self::DuplicateFrame(_) => "dup",
+            Self::Forward { .. } => "fwd",
+            Self::ClampMss(_) => "exthdr",
+            Self::Refuse(_) => "reject",
+            Self::Count => "counter",
         }
     }
+
+    /// Attribute numbers are those of `enum nft_NAME_attributes`, where `NAME` is [`Self::name`].
+    fn write_data(&self, out: &mut Attributes<'_>) {
+        const META_NFTRACE: u32 = 12;
+        const HOST_TO_NETWORK: u32 = 1;
+        const SOURCE_NAT: u32 = 0;
+        const DESTINATION_NAT: u32 = 1;
+        /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`, which avoids port collisions between simultaneous connections.
+        const RANDOM_PORT: u32 = 0x10;
+        const MSS: u8 = 2;
+        const TCP_OPTION: u32 = 1;
+
+        match *self {
+            Self::Load(key, to) => {
+                out.u32(1, to.number()).u32(2, key as u32);
+            }
+            Self::SetMark(from) => set_meta(out, Meta::Mark as u32, from),
+            Self::SetPriority(from) => set_meta(out, Meta::Priority as u32, from),
+            Self::SetTrace(from) => set_meta(out, META_NFTRACE, from),
+
+            Self::Packet { offset, length, to } => {
+                load_payload(out, NETWORK_HEADER, offset, length, to);
+            }
+            Self::Segment { offset, length, to } => {
+                load_payload(out, TRANSPORT_HEADER, offset, length, to);
+            }
+            Self::Frame { offset, length, to } => {
+                load_payload(out, LINK_HEADER, offset, length, to);
+            }
+            Self::SourceMac(to) => load_payload(out, LINK_HEADER, 6, 6, to),
+            Self::SetMac { offset } => set_payload(out, LINK_HEADER, offset, 6),
+            Self::SetHeader { v4, offset, length, is_address } => {
+                set_payload(out, NETWORK_HEADER, offset, length);
+                // `NFT_PAYLOAD_CSUM_INET` with its offset, and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`.
+                out.u32(6, v4.into()).u32(7, if v4 { 10 } else { 0 }).u32(8, is_address.into());
+            }
+
+            Self::Track(key, to) => load_conntrack(out, key, to),
+            Self::SetConnectionMark(from) => {
+                out.u32(2, ConntrackKey::Mark as u32).u32(4, from.number());
+            }
+
+            Self::Mask(register, bits) => bitwise(out, register, bits, &vec![0; bits.len()]),
+            Self::SetBits(register, bits) => {
+                let others: Vec<u8> = bits.iter().map(|byte| !byte).collect();
+                bitwise(out, register, &others, bits);
+            }
+
+            Self::In(key, set) => lookup(out, set, key, None),
+            Self::Value(key, map) => lookup(out, map, key, Some(key.number())),
+            Self::Map(key, map) => lookup(out, map, key, Some(VERDICT_REGISTER)),
+            Self::MapUnnamed(key, AnonymousSet(id)) => {
+                lookup(out, UNNAMED, key, Some(VERDICT_REGISTER));
+                out.u32(4, id);
+            }
+
+            Self::Put(to, bytes) => {
+                out.u32(1, to.number()).nest(2, |data| value(data, bytes));
+            }
+            Self::Do(action) => {
+                out.u32(1, VERDICT_REGISTER).nest(2, |data| verdict(data, action));
+            }
+            Self::Hash { from, length, seed, slots } => {
+                out.u32(1, from.number()).u32(2, Register::One.number());
+                out.u32(3, length).u32(4, slots).u32(5, seed);
+            }
+            Self::NetworkOrder(register) => {
+                let register = register.number();
+                out.u32(1, register).u32(2, register).u32(3, HOST_TO_NETWORK).u32(4, 8).u32(5, 8);
+            }
+            Self::Compare(from, operator, bytes) => {
+                out.u32(1, from.number())
+                    .u32(2, operator as u32)
+                    .nest(3, |data| value(data, bytes));
+            }
+
+            Self::Translate { v4, address, port } => nat(out, DESTINATION_NAT, v4, address, port),
+            Self::SourceNat { v4, address, ports: [first, last] } => {
+                nat(out, SOURCE_NAT, v4, address, first);
+                out.u32(6, last.number());
+            }
+            Self::Masquerade => {
+                out.u32(1, RANDOM_PORT);
+            }
+
+            Self::Duplicate(to) => {
+                out.u32(1, to.number());
+            }
+            Self::DuplicateFrame(interface) => {
+                out.u32(2, interface.number());
+            }
+            Self::Forward { v4, address, interface } => {
+                out.u32(1, interface.number()).u32(2, address.number()).u32(3, family(v4));
+            }
+            Self::ClampMss(from) => {
+                out.bytes(2, &[MSS]).u32(3, 2).u32(4, 2).u32(6, TCP_OPTION).u32(7, from.number());
+            }
+            Self::Refuse(reply) => reject(out, reply),
+            Self::Count => {}
+        }
+    }
+}
+
+fn family(is_ipv4: bool) -> u32 {
+    if is_ipv4 { IPV4 } else { IPV6 }
+}
+
+fn set_meta(out: &mut Attributes<'_>, key: u32, from: Register) {
+    out.u32(2, key).u32(3, from.number());
+}
+
+fn load_payload(out: &mut Attributes<'_>, base: u32, offset: u32, length: u32, to: Register) {
+    out.u32(1, to.number()).u32(2, base).u32(3, offset).u32(4, length);
+}
+
+/// Writes the first register to the packet.
+fn set_payload(out: &mut Attributes<'_>, base: u32, offset: u32, length: u32) {
+    out.u32(2, base).u32(3, offset).u32(4, length).u32(5, Register::One.number());
+}
+
+fn load_conntrack(out: &mut Attributes<'_>, key: ConntrackKey, to: Register) {
+    /// `IP_CT_DIR_ORIGINAL`.
+    const ORIGINAL: &[u8] = &[0];
+
+    out.u32(1, to.number()).u32(2, key as u32);
+    if matches!(key, ConntrackKey::TargetPort | ConntrackKey::Target4 | ConntrackKey::Target6) {
+        out.bytes(3, ORIGINAL);
+    }
+}
+
+/// Replaces the register with `register & mask ^ xor`.
+fn bitwise(out: &mut Attributes<'_>, register: Register, mask: &[u8], xor: &[u8]) {
+    out.u32(1, register.number()).u32(2, register.number()).u32(3, mask.len() as u32);
+    out.nest(4, |data| value(data, mask)).nest(5, |data| value(data, xor));
+}
+
+/// `result` is the number of the register that gets a map's value.
+fn lookup(out: &mut Attributes<'_>, set: &str, key: Register, result: Option<u32>) {
+    out.text(1, set).u32(2, key.number());
+    if let Some(register) = result {
+        out.u32(3, register);
+    }
+}
+
+fn nat(out: &mut Attributes<'_>, kind: u32, is_ipv4: bool, address: Register, port: Register) {
+    out.u32(1, kind).u32(2, family(is_ipv4));
+    out.u32(3, address.number()).u32(5, port.number());
+}
+
+fn reject(out: &mut Attributes<'_>, reply: RejectWith) {
+    let (kind, icmp_code) = match reply {
+        RejectWith::Reset => (1, 0),
+        RejectWith::Unreachable4 => (0, 3),
+        RejectWith::Unreachable6 => (0, 4),
+    };
+    out.u32(1, kind).bytes(2, &[icmp_code]);
 }
 
 pub(super) fn value(out: &mut Attributes<'_>, bytes: &[u8]) {
@@ -378,19 +429,23 @@ pub(super) fn value(out: &mut Attributes<'_>, bytes: &[u8]) {
 }
 
 pub(super) fn verdict(out: &mut Attributes<'_>, verdict: Verdict<'_>) {
-    /// `NF_DROP`, `NF_ACCEPT`, `NFT_GOTO`, `NFT_JUMP` and `NFT_RETURN`.
-    const CODES: [i32; 5] = [0, 1, -4, -3, -5];
+    const NF_DROP: i32 = 0;
+    const NF_ACCEPT: i32 = 1;
+    const NFT_JUMP: i32 = -3;
+    const NFT_GOTO: i32 = -4;
+    const NFT_RETURN: i32 = -5;
+
     let (code, chain) = match verdict {
-        Verdict::Drop => (CODES[0], None),
-        Verdict::Accept => (CODES[1], None),
-        Verdict::Jump(chain) => (CODES[3], Some(chain)),
-        Verdict::Return => (CODES[4], None),
-        Verdict::Goto(chain) => (CODES[2], Some(chain)),
+        Verdict::Drop => (NF_DROP, None),
+        Verdict::Accept => (NF_ACCEPT, None),
+        Verdict::Jump(chain) => (NFT_JUMP, Some(chain)),
+        Verdict::Goto(chain) => (NFT_GOTO, Some(chain)),
+        Verdict::Return => (NFT_RETURN, None),
     };
-    out.nest(VERDICT, |it| {
-        it.u32(1, code.cast_unsigned());
+    out.nest(VERDICT, |data| {
+        data.u32(1, code.cast_unsigned());
         if let Some(chain) = chain {
-            it.text(2, chain);
+            data.text(2, chain);
         }
     });
 }

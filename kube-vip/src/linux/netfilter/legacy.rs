@@ -74,11 +74,14 @@ impl LegacyTable {
     /// `None` if the table has changed since it was listed.
     pub(crate) fn rules(&self) -> Option<Vec<LegacyRule>> {
         let reply = self.query(GET_ENTRIES, word(&self.info, SIZE)?)?;
-        let entries = split_entries(&reply[GET_ENTRIES.1..], self.is_ipv4)?;
+        let (_, header_size) = GET_ENTRIES;
+        let entries = split_entries(&reply[header_size..], self.is_ipv4)?;
 
         let mut starts = self.built_in_chains()?;
         for entry in &entries {
-            starts.extend(entry.chain_name().map(|name| (entry.end, name)));
+            if let Some(name) = entry.chain_name() {
+                starts.insert(entry.end, name);
+            }
         }
 
         let mut rules = Vec::new();
@@ -159,7 +162,7 @@ fn split_entries(bytes: &[u8], is_ipv4: bool) -> Option<Vec<Entry<'_>>> {
 impl<'a> Entry<'a> {
     /// The user's chain that begins after this entry.
     fn chain_name(&self) -> Option<&'a str> {
-        text(self.target_info).filter(|_| self.target_name == "ERROR")
+        if self.target_name == "ERROR" { text(self.target_info) } else { None }
     }
 
     fn parse(&self, chains: &BTreeMap<usize, &str>, is_ipv4: bool) -> Option<ParsedRule> {
@@ -169,7 +172,9 @@ impl<'a> Entry<'a> {
         if self.target_name.is_empty() {
             let verdict = i32::from_ne_bytes(field(self.target_info, 0)?);
             let offset = usize::try_from(verdict).ok();
-            targets.extend(offset.and_then(|offset| chains.get(&offset)).map(ToString::to_string));
+            if let Some(chain) = offset.and_then(|offset| chains.get(&offset)) {
+                targets.push((*chain).to_owned());
+            }
             selector.action = match verdict {
                 DROP => Action::Deny,
                 ACCEPT => Action::Accept,

@@ -77,8 +77,10 @@ impl ListedTable {
 impl ListedRule<'_> {
     /// The name and attributes of each expression.
     fn parts(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        attributes::all(self.expressions)
-            .filter_map(|(_, it)| Some((attributes::text(it, 1)?, attributes::find(it, 2)?)))
+        attributes::all(self.expressions).filter_map(|(_, expression)| {
+            let name = attributes::text(expression, 1)?;
+            Some((name, attributes::find(expression, 2)?))
+        })
     }
 
     /// Whether it applies to only some packets.
@@ -115,8 +117,9 @@ impl Filter {
             self.dump(&listing(GET_TABLE, number, &[]), MAX_DATAGRAM, |message| {
                 // `NFT_TABLE_F_DORMANT`.
                 let is_active = attributes::number(message, 2).is_none_or(|flags| flags & 1 == 0);
-                let name = attributes::text(message, 1).filter(|_| is_active);
-                tables.extend(name.map(|it| ListedTable { number, family, name: it.to_owned() }));
+                if is_active && let Some(name) = attributes::text(message, 1) {
+                    tables.push(ListedTable { number, family, name: name.to_owned() });
+                }
             })?;
         }
         Ok(tables)
@@ -168,25 +171,21 @@ impl Filter {
     /// A table's handle and its number of rules, which change when it is replaced or flushed.
     pub(crate) fn identity(&self, table: Table<'_>) -> Option<(u64, usize)> {
         let mut handle = None;
-        let read_handle = |message: &[u8]| {
+        self.dump(&Batch::query(table), MAX_DATAGRAM, |message| {
             handle = attributes::find(message, 4).and_then(<[u8]>::first_chunk).copied();
-        };
-        self.dump(&Batch::query(table), MAX_DATAGRAM, read_handle).ok()?;
+        })
+        .ok()?;
 
         let mut rules = 0;
-        self.rules(&ListedTable::new(table.family as u8, table.name)?, |_| rules += 1).ok()?;
+        let listed = ListedTable::new(table.family as u8, table.name)?;
+        self.rules(&listed, |_| rules += 1).ok()?;
         Some((u64::from_be_bytes(handle?), rules))
     }
 
     pub(crate) fn set(&self, table: &ListedTable, set: &str) -> Result<ListedSet, NetfilterError> {
+        let query = listing(GET_ELEMENTS, table.number, &[&table.name, set]);
         let mut elements = Vec::new();
-        self.dump(
-            &listing(GET_ELEMENTS, table.number, &[&table.name, set]),
-            MAX_DATAGRAM,
-            |message| {
-                elements.extend(read_elements(message));
-            },
-        )?;
+        self.dump(&query, MAX_DATAGRAM, |message| elements.extend(read_elements(message)))?;
         Ok(ListedSet::new(elements))
     }
 }
@@ -224,8 +223,9 @@ pub(super) fn read_elements(message: &[u8]) -> impl Iterator<Item = ListedElemen
 
 fn join_intervals(mut elements: Vec<ListedElement>) -> Vec<Bounds> {
     elements.sort_unstable();
-    let has_intervals = elements.iter().any(|it| !it.is_member);
-    let members = elements.iter().enumerate().filter(|(_, it)| it.is_member);
+    let has_intervals = elements.iter().any(|element| !element.is_member);
+
+    let members = elements.iter().enumerate().filter(|(_, element)| element.is_member);
     let bounds = members.map(|(index, element)| {
         let last = match (&element.last, elements.get(index + 1)) {
             (Some(last), _) => last.clone(),

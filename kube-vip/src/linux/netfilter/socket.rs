@@ -96,12 +96,16 @@ impl Filter {
     ) -> Result<(), NetfilterError> {
         /// `struct nlmsghdr` and `struct nfgenmsg`.
         const HEADERS: usize = 20;
+
         self.0.send(query, 0).map_err(NetfilterError::Reach)?;
         loop {
             let mut part = Vec::with_capacity(longest);
             self.0.recv(&mut part, 0).map_err(NetfilterError::Reach)?;
+
             let mut rest = &part[..];
-            while let Some(length) = rest.first_chunk().map(|it| u32::from_ne_bytes(*it) as usize) {
+            while let Some(length) =
+                rest.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes) as usize)
+            {
                 let message = rest.get(..length.max(4)).unwrap_or(rest);
                 match error_code(message) {
                     Some(0) => return Ok(()),
@@ -119,6 +123,7 @@ impl Filter {
 
     pub(super) fn send(&self, messages: &[u8]) -> Result<(), NetfilterError> {
         self.0.send(messages, 0).map_err(NetfilterError::Reach)?;
+
         // The kernel handles the request within `send`, so all replies are already queued.
         let mut result = Err(NetfilterError::Reach(io::ErrorKind::UnexpectedEof.into()));
         loop {
@@ -128,6 +133,7 @@ impl Filter {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return result,
                 Err(error) => return Err(NetfilterError::Reach(error)),
             }
+
             match error_code(&answer) {
                 Some(0) if matches!(result, Err(NetfilterError::Reach(_))) => result = Ok(()),
                 // Keep the first error, since later ones may result from it.

@@ -78,37 +78,45 @@ impl TraceEvents {
 
 fn parse(message: &[u8]) -> Option<TraceEvent> {
     // `struct nlmsghdr`, then `struct nfgenmsg`, which begins with the family.
-    let (family, attributes) = (*message.get(16)?, message.get(20..)?);
+    let family = *message.get(16)?;
+    let attributes = message.get(20..)?;
+
     let policy = number(attributes, POLICY);
     let verdict = policy.or_else(|| number(find(attributes, VERDICT)?, 1))?;
-    let is = |wanted: libc::c_int| (verdict & 0xff).cast_signed() == wanted;
-    let handle = find(attributes, RULE).and_then(<[u8]>::first_chunk).filter(|_| policy.is_none());
+    let verdict = (verdict & 0xff).cast_signed();
+    let handle = match policy {
+        Some(_) => None,
+        None => find(attributes, RULE).and_then(<[u8]>::first_chunk),
+    };
+
     Some(TraceEvent {
         id: number(attributes, ID)?,
         packet: packet(attributes),
         table: ListedTable::new(family, text(attributes, TABLE)?)?,
         chain: text(attributes, CHAIN)?.to_owned(),
         rule: handle.copied().map(u64::from_be_bytes),
-        is_dropped: is(libc::NF_DROP),
-        is_queued: is(libc::NF_QUEUE),
+        is_dropped: verdict == libc::NF_DROP,
+        is_queued: verdict == libc::NF_QUEUE,
     })
 }
 
 fn packet(attributes: &[u8]) -> Option<TracedPacket> {
     let network = find(attributes, NETWORK_HEADER)?;
     let transport = find(attributes, TRANSPORT_HEADER)?;
-    let endpoint = |index: usize| {
-        let address = match network.first()? >> 4 {
-            4 => IpAddr::from(*network.get(12 + 4 * index..)?.first_chunk::<4>()?),
-            _ => IpAddr::from(*network.get(8 + 16 * index..)?.first_chunk::<16>()?),
-        };
-        let port = u16::from_be_bytes(*transport.get(2 * index..)?.first_chunk()?);
-        Some(SocketAddr::new(address, port))
-    };
     Some(TracedPacket {
-        source: endpoint(0)?,
-        destination: endpoint(1)?,
+        source: endpoint(network, transport, 0)?,
+        destination: endpoint(network, transport, 1)?,
         tcp_flags: transport.get(13).copied().unwrap_or(0),
         output_interface: number(attributes, OUTPUT_INTERFACE).unwrap_or(0),
     })
+}
+
+/// The source in these headers if `index` is 0, and the destination if it is 1.
+fn endpoint(network: &[u8], transport: &[u8], index: usize) -> Option<SocketAddr> {
+    let address = match network.first()? >> 4 {
+        4 => IpAddr::from(*network.get(12 + 4 * index..)?.first_chunk::<4>()?),
+        _ => IpAddr::from(*network.get(8 + 16 * index..)?.first_chunk::<16>()?),
+    };
+    let port = u16::from_be_bytes(*transport.get(2 * index..)?.first_chunk()?);
+    Some(SocketAddr::new(address, port))
 }

@@ -102,7 +102,7 @@ impl Parser<'_> {
             "cmp" => self.comparison(body)?,
             "range" => {
                 let bounds = (data(body, 3)?.to_vec(), data(body, 4)?.to_vec());
-                self.test(register(body, 1)?, &[bounds], number(body, 2)? != 0);
+                self.add_condition(register(body, 1)?, &[bounds], number(body, 2)? != 0);
             }
             "lookup" => self.lookup(body)?,
             "match" => xtables::add_match(&mut self.selector, text(body, 1)?, find(body, 3)?),
@@ -213,7 +213,7 @@ impl Parser<'_> {
             LESS | AT_MOST => (vec![0; length], value),
             _ => (value, vec![u8::MAX; length]),
         };
-        self.test(register(body, 1)?, &[bounds], operator == DIFFERENT);
+        self.add_condition(register(body, 1)?, &[bounds], operator == DIFFERENT);
         Some(())
     }
 
@@ -233,7 +233,7 @@ impl Parser<'_> {
             self.selector.is_opaque = true;
             self.selector.may_mean_host |= fields.iter().any(|loaded| loaded.field.is_address());
         }
-        self.test(offset, &set.elements, is_negated);
+        self.add_condition(offset, &set.elements, is_negated);
 
         if is_verdict_map {
             self.selector.action = Action::Branch;
@@ -266,7 +266,7 @@ impl Parser<'_> {
             .collect()
     }
 
-    fn test(&mut self, offset: usize, values: &[Bounds], is_negated: bool) {
+    fn add_condition(&mut self, offset: usize, values: &[Bounds], is_negated: bool) {
         self.selector.is_conditional = true;
 
         let mut fields = Vec::new();

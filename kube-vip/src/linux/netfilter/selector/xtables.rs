@@ -45,20 +45,24 @@ fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     const INVERTED_PROTOCOL: u8 = 0x40;
 
     let field = if is_ipv4 { Field::Address4 } else { Field::Address6 };
-    let address = |index: usize| ip.chunks(field.length()).nth(index);
     let protocol = short(ip, if is_ipv4 { 80 } else { 128 })? as u8;
     let inverted = *ip.get(if is_ipv4 { 83 } else { 132 })?;
 
+    let mut fields = ip.chunks(field.length());
+    let destination = fields.nth(1)?;
+    let source_mask = fields.next()?;
+    let destination_mask = fields.next()?;
+
     let mut selector = Selector::default();
     selector.is_conditional = is_set(ip);
-    if is_set(address(2)?) {
+    if is_set(source_mask) {
         let is_inverted = inverted & INVERTED_SOURCE != 0;
         selector.sources = if is_inverted { Sources::Unlisted } else { Sources::Listed };
     }
 
     let mut region = Region::default();
-    if is_set(address(3)?) {
-        field.limit(&mut region, address(1)?, address(1)?, address(3)?);
+    if is_set(destination_mask) {
+        field.limit(&mut region, destination, destination, destination_mask);
         selector.is_negated = inverted & INVERTED_DESTINATION != 0;
     }
     if protocol != 0 && inverted & INVERTED_PROTOCOL == 0 {
