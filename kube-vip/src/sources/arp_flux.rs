@@ -8,6 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -40,42 +41,44 @@ pub struct FluxProbe {
 
 impl FluxProbe {
     pub fn of(uplinks: &[&String], links: &Links) -> Self {
-        let own = || uplinks.iter().filter_map(|name| links.get(*name));
-        let network = |link: &Link| {
-            link.addresses.iter().find(|net| net.addr().is_ipv4() && is_network(net)).copied()
-        };
-        let may_answer = |(_, link): &(&String, &Link)| {
-            // Each Pod has a veth without a network.
-            let is_pods = link.kind == "veth" && network(link).is_none();
-            let has_own_mac = link.mac != Mac::default() && own().all(|it| it.mac != link.mac);
-            link.carrier && has_own_mac && !is_pods
-        };
-        let others = || links.iter().filter(may_answer);
-        let is_parent = |link: &Link| {
-            own().any(|uplink| uplink.kind == "macvlan" && uplink.parent == Some(link.index))
-        };
+        let uplinks: Vec<&Link> = uplinks.iter().filter_map(|name| links.get(*name)).collect();
+
+        let mut others = BTreeMap::new();
+        let mut parents = BTreeSet::new();
+        for (name, link) in links.iter().filter(|(_, link)| may_answer(link, &uplinks)) {
+            others.insert(name.clone(), link.mac);
+            let is_parent = uplinks
+                .iter()
+                .any(|uplink| uplink.kind == "macvlan" && uplink.parent == Some(link.index));
+            if is_parent {
+                parents.insert(name.clone());
+            }
+        }
+
+        let network = uplinks.iter().find_map(|uplink| ipv4_network(uplink));
+        let connected = uplinks.iter().filter(|uplink| uplink.carrier);
         Self {
-            address: own().find_map(network).map(|net| net.addr()),
-            uplinks: own().filter(|it| it.carrier).map(|it| (it.index, it.mac)).collect(),
-            others: others().map(|(name, link)| (name.clone(), link.mac)).collect(),
-            parents: others()
-                .filter(|(_, it)| is_parent(it))
-                .map(|(name, _)| name.clone())
-                .collect(),
+            address: network.map(|network| network.addr()),
+            uplinks: connected.map(|uplink| (uplink.index, uplink.mac)).collect(),
+            others,
+            parents,
         }
     }
 
     /// The interfaces that answer a probe on an uplink.
     fn responders(&self) -> io::Result<BTreeSet<String>> {
         let mut found = BTreeSet::new();
-        let Some(address) = self.address.filter(|_| !self.others.is_empty()) else {
+        let Some(address) = self.address else { return Ok(found) };
+        if self.others.is_empty() {
             return Ok(found);
-        };
+        }
+
         let mut prober = Prober::open()?;
         for (index, mac) in &self.uplinks {
             // Ignore send errors: a link that is down has no clients either.
             let _ = prober.send(*index, *mac, address);
         }
+
         prober.listen(REPLY_TIMEOUT, |reply| {
             if reply.address == address
                 && self.uplinks.iter().any(|(_, mac)| *mac == reply.destination)
@@ -86,6 +89,18 @@ impl FluxProbe {
         })?;
         Ok(found)
     }
+}
+
+fn ipv4_network(link: &Link) -> Option<IpNet> {
+    link.addresses.iter().find(|address| address.addr().is_ipv4() && is_network(address)).copied()
+}
+
+fn may_answer(link: &Link, uplinks: &[&Link]) -> bool {
+    // Each Pod has a veth without a network.
+    let belongs_to_pod = link.kind == "veth" && ipv4_network(link).is_none();
+    let has_own_mac =
+        link.mac != Mac::default() && uplinks.iter().all(|uplink| uplink.mac != link.mac);
+    link.carrier && has_own_mac && !belongs_to_pod
 }
 
 /// Probes whenever the inputs change, and publishes the interfaces that answer. An interface stays listed while it
@@ -110,14 +125,18 @@ async fn probe(inputs: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
         sleep(Duration::from_secs(pause)).await;
         let asked = inputs.clone();
         let answered = spawn_blocking(move || asked.responders()).await.map_err(io::Error::other);
-        let mut now = answered.flatten().unwrap_or_else(|error| {
+        let mut responders = answered.flatten().unwrap_or_else(|error| {
             warn!(%error, "failed to probe for ARP flux");
             BTreeSet::new()
         });
-        now.extend(inputs.parents.iter().cloned());
+
+        responders.extend(inputs.parents.iter().cloned());
         found.send_if_modified(|before| {
-            now.extend(before.iter().filter(|name| inputs.others.contains_key(*name)).cloned());
-            std::mem::replace(before, now) != *before
+            responders
+                .extend(before.iter().filter(|name| inputs.others.contains_key(*name)).cloned());
+            let has_changed = *before != responders;
+            *before = responders;
+            has_changed
         });
     }
 }

@@ -13,6 +13,7 @@ pub async fn interface() -> Result<Option<u32>, NetlinkError> {
         query.header.address_family = family;
         let query = RouteNetlinkMessage::GetRoute(query);
         let answers = requests.dump("list the routes", query).await?;
+
         let routes = answers.iter().filter_map(|answer| match answer {
             RouteNetlinkMessage::NewRoute(route) => Some(route),
             _ => None,
@@ -26,22 +27,24 @@ pub async fn interface() -> Result<Option<u32>, NetlinkError> {
 
 /// The interface of the default route with the lowest metric.
 fn preferred<'a>(routes: impl Iterator<Item = &'a RouteMessage>) -> Option<u32> {
-    let default = |route: &&RouteMessage| {
-        let RouteHeader { destination_prefix_length, table, kind, .. } = route.header;
-        (destination_prefix_length, table, kind)
-            == (0, RouteHeader::RT_TABLE_MAIN, RouteType::Unicast)
-    };
-    let ways =
-        routes.filter(default).filter_map(|route| Some((metric(route), output_interface(route)?)));
-    ways.min_by_key(|(metric, _)| *metric).map(|(_, index)| index)
+    let defaults = routes.filter(|route| is_default(route));
+    let candidates = defaults.filter_map(|route| Some((metric(route), output_interface(route)?)));
+    candidates.min_by_key(|(metric, _)| *metric).map(|(_, index)| index)
+}
+
+fn is_default(route: &RouteMessage) -> bool {
+    let RouteHeader { destination_prefix_length, table, kind, .. } = route.header;
+    destination_prefix_length == 0
+        && table == RouteHeader::RT_TABLE_MAIN
+        && kind == RouteType::Unicast
 }
 
 fn metric(route: &RouteMessage) -> u32 {
-    let metric = |attribute: &RouteAttribute| match attribute {
+    let priority = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Priority(metric) => Some(*metric),
         _ => None,
-    };
-    route.attributes.iter().find_map(metric).unwrap_or(0)
+    });
+    priority.unwrap_or(0)
 }
 
 /// The route's output interface; for a multipath route, that of the first next hop.

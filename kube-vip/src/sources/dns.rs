@@ -50,14 +50,15 @@ pub fn follow(mode: DnsMode, mut wanted: watch::Receiver<Wanted>) -> watch::Rece
         mode,
         names: Arc::new(names),
         slots: Arc::new(Semaphore::new(MAX_LOOKUPS)),
-        own_slots: HashMap::new(),
+        namespace_slots: HashMap::new(),
         tasks: BTreeMap::new(),
     };
+
     tokio::spawn(async move {
         let names = Arc::clone(&resolvers.names);
         loop {
-            let now = wanted.borrow_and_update().clone();
-            resolvers.sync_tasks(&now);
+            let current = wanted.borrow_and_update().clone();
+            resolvers.sync_tasks(&current);
             tokio::select! {
                 () = names.closed() => return,
                 changed = wanted.changed() => if changed.is_err() { return },
@@ -72,7 +73,7 @@ struct Resolvers {
     names: Arc<watch::Sender<Names>>,
     slots: Arc<Semaphore>,
     /// The concurrency limit of each namespace.
-    own_slots: HashMap<Option<Arc<str>>, Arc<Semaphore>>,
+    namespace_slots: HashMap<Option<Arc<str>>, Arc<Semaphore>>,
     tasks: BTreeMap<String, AbortHandle>,
 }
 
@@ -82,6 +83,7 @@ impl Resolvers {
         for (_, task) in self.tasks.extract_if(.., |name, _| !wanted.contains_key(name)) {
             task.abort();
         }
+
         self.names.send_if_modified(|names| {
             names.retain(|name, _| wanted.contains_key(name));
             for name in wanted.keys() {
@@ -89,25 +91,40 @@ impl Resolvers {
             }
             false
         });
-        let who: HashSet<_> = wanted.values().collect();
-        self.own_slots.retain(|it, _| who.contains(it));
-        for (name, who) in wanted {
-            self.tasks.entry(name.clone()).or_insert_with(|| {
-                let own = self.own_slots.entry(who.clone());
-                let own =
-                    own.or_insert_with(|| Arc::new(Semaphore::new(MAX_LOOKUPS_PER_NAMESPACE)));
-                let of_all = who.as_ref().map(|_| Arc::clone(&self.slots));
-                let slots = [Some(Arc::clone(own)), of_all].into_iter().flatten().collect();
-                let names = Arc::clone(&self.names);
-                tokio::spawn(poll_name(name.clone(), self.mode, names, slots)).abort_handle()
-            });
+
+        let namespaces: HashSet<_> = wanted.values().collect();
+        self.namespace_slots.retain(|namespace, _| namespaces.contains(namespace));
+
+        for (name, namespace) in wanted {
+            if !self.tasks.contains_key(name) {
+                let slots = self.slots_for(namespace.clone());
+                let task = poll_name(name.clone(), self.mode, Arc::clone(&self.names), slots);
+                self.tasks.insert(name.clone(), tokio::spawn(task).abort_handle());
+            }
         }
+    }
+
+    /// The limits that apply to a namespace's lookups, in the order in which they are acquired.
+    fn slots_for(&mut self, namespace: Option<Arc<str>>) -> Vec<Arc<Semaphore>> {
+        let is_from_settings = namespace.is_none();
+        let own = self
+            .namespace_slots
+            .entry(namespace)
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_LOOKUPS_PER_NAMESPACE)));
+
+        let mut slots = vec![Arc::clone(own)];
+        if !is_from_settings {
+            slots.push(Arc::clone(&self.slots));
+        }
+        slots
     }
 }
 
 impl Drop for Resolvers {
     fn drop(&mut self) {
-        self.tasks.values().for_each(AbortHandle::abort);
+        for task in self.tasks.values() {
+            task.abort();
+        }
     }
 }
 
@@ -120,23 +137,27 @@ async fn poll_name(
     let mut history = AddressHistory::default();
     loop {
         let answer = {
-            let mut turns = Vec::new();
-            for slots in &slots {
-                let Ok(turn) = slots.acquire().await else { return };
-                turns.push(turn);
+            let mut permits = Vec::new();
+            for semaphore in &slots {
+                let Ok(permit) = semaphore.acquire().await else { return };
+                permits.push(permit);
             }
             look_up(&name, mode).await
         };
-        let error = answer.map(|addresses| history.record(&addresses, Instant::now())).err();
-        let new = Resolution { addresses: history.addresses(), trouble: error };
+        if let Ok(addresses) = &answer {
+            history.record(addresses, Instant::now());
+        }
+
+        let new = Resolution { addresses: history.addresses(), trouble: answer.err() };
         names.send_if_modified(|names| match names.get_mut(&name) {
-            Some(place) if *place != new => {
-                log_change(&name, place, &new);
-                *place = new;
+            Some(current) if *current != new => {
+                log_change(&name, current, &new);
+                *current = new;
                 true
             }
             _ => false,
         });
+
         sleep(PERIOD).await;
     }
 }
@@ -145,8 +166,8 @@ async fn poll_name(
 async fn look_up(name: &str, mode: DnsMode) -> Result<Vec<IpAddr>, String> {
     let found = nss::host_addresses(name).await.map_err(|error| error.to_string())?;
     let found: BTreeSet<IpAddr> = found.into_iter().collect();
-    let fit = found.iter().copied().filter(|it| unfit_as_vip(*it).is_none()).collect();
-    let chosen = mode.choose(&fit);
+    let usable = found.iter().copied().filter(|address| unfit_as_vip(*address).is_none()).collect();
+    let chosen = mode.choose(&usable);
     if chosen.is_empty() {
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
         return Err(format!("no usable address among {}", found.join(", ")));
@@ -157,12 +178,13 @@ async fn look_up(name: &str, mode: DnsMode) -> Result<Vec<IpAddr>, String> {
 fn log_change(name: &str, old: &Resolution, new: &Resolution) {
     let addresses: Vec<String> = new.addresses.iter().map(ToString::to_string).collect();
     let addresses = addresses.join(", ");
+
     match &new.trouble {
-        Some(why) if addresses.is_empty() => {
-            warn!(error = %why, "failed to resolve {name}; retrying every {PERIOD:?}");
+        Some(error) if addresses.is_empty() => {
+            warn!(%error, "failed to resolve {name}; retrying every {PERIOD:?}");
         }
-        Some(why) => {
-            warn!(%addresses, error = %why, "failed to resolve {name}; keeping its addresses");
+        Some(error) => {
+            warn!(%addresses, %error, "failed to resolve {name}; keeping its addresses");
         }
         None if old.addresses != new.addresses => info!(%addresses, "resolved {name}"),
         None => info!("resolved {name} again"),

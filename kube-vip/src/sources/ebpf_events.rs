@@ -59,19 +59,22 @@ fn decode(record: &[u8]) -> Option<Notification> {
         ARP_CONFLICT => "ARP",
         ND_CONFLICT => "neighbour discovery",
         PORTS_EXHAUSTED => {
-            exhausted(&event);
+            log_exhaustion(&event);
             return None;
         }
         CLIENT_ELSEWHERE => return Some(Notification::ClientMoved(event.address.to_ip())),
         REFUSAL_WITHHELD => return Some(Notification::Refusal),
         kind if kind & LOG_LINE != 0 => {
-            let (reason, mac) = (kind ^ LOG_LINE, Mac(event.mac.octets));
+            let reason = kind ^ LOG_LINE;
+            let mac = Mac(event.mac.octets);
             info!(target: "kube_vip_ebpf::log", "reason {reason} from {mac} on interface {}", event.ifindex);
             return None;
         }
         _ => return None,
     };
-    let (address, mac) = (event.address.to_ip(), Mac(event.mac.octets));
+
+    let address = event.address.to_ip();
+    let mac = Mac(event.mac.octets);
     let interface = if_indextoname(event.ifindex).map_or_else(
         |_| format!("ifindex {}", event.ifindex),
         |name| name.to_string_lossy().into_owned(),
@@ -79,7 +82,7 @@ fn decode(record: &[u8]) -> Option<Notification> {
     Some(Notification::Claim(Claim { address, mac, interface, by }))
 }
 
-fn exhausted(event: &Event) {
+fn log_exhaustion(event: &Event) {
     let backend = event.address.to_ip();
     warn!(
         %backend,

@@ -35,15 +35,15 @@ fn is_one(number: &u32) -> bool {
 
 /// The number of Service Leases that the node's agent uses; `None` without a valid annotation.
 pub(crate) fn services_leases(node: &Node) -> Option<u32> {
-    let card: PeerAnnotation = serde_json::from_str(node.peers.get(SERVICES_PEER)?).ok()?;
-    Some(card.leases)
+    let annotation: PeerAnnotation = serde_json::from_str(node.peers.get(SERVICES_PEER)?).ok()?;
+    Some(annotation.leases)
 }
 
 /// The node's addresses on additional links; `None` without a valid annotation.
 pub(crate) fn link_addresses(node: &Node) -> Option<Vec<IpAddr>> {
-    let cards = [SERVICES_PEER, PEER].into_iter().filter_map(|key| node.peers.get(key));
-    let mut cards = cards.filter_map(|card| serde_json::from_str::<PeerAnnotation>(card).ok());
-    Some(cards.next()?.addresses)
+    let mut texts = [SERVICES_PEER, PEER].into_iter().filter_map(|key| node.peers.get(key));
+    let annotation = texts.find_map(|text| serde_json::from_str::<PeerAnnotation>(text).ok())?;
+    Some(annotation.addresses)
 }
 
 /// See [`PeerAnnotation::internal`]; empty without a valid annotation.

@@ -30,7 +30,7 @@ pub fn follow(server: Access) -> watch::Receiver<bool> {
         tokio::select! {
             () = sender.closed() => return,
             () = detect(&server, &saved) => {}
-            _ = is_detected.wait_for(|it| *it == Some(true)) => {}
+            _ = is_detected.wait_for(|detected| *detected == Some(true)) => {}
         }
         sender.send_replace(true);
     });
@@ -48,7 +48,8 @@ async fn detect(server: &Access, saved: &Part<bool>) {
                 "service proxy detected; it handles UDP from this node, and ports whose Pods \
                  kube-vip cannot reach directly"
             );
-            return saved.set(true);
+            saved.set(true);
+            return;
         }
         if api.is_some() {
             saved.set(false);

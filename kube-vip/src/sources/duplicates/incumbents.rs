@@ -41,8 +41,11 @@ impl Incumbents {
         let mut history = known.map(|(history, _)| history).unwrap_or_default();
         let presence = history.presence();
         history.record_probe(answer.map_or(ProbeResult::Nobody, ProbeResult::Somebody), now);
+
         let &ProbeResult::Somebody(mac) = history.answer() else {
-            self.vacated.extend((presence >= MIN_PRESENCE).then_some((address, now)));
+            if presence >= MIN_PRESENCE {
+                self.vacated.insert(address, now);
+            }
             return None;
         };
         self.in_use.insert(address, (history, now));
@@ -58,11 +61,13 @@ impl Incumbents {
     pub(crate) fn take_due(&mut self, now: Instant) -> BTreeSet<IpAddr> {
         self.in_use.retain(|_, (_, at)| now - *at < MAX_GAP);
         self.vacated.retain(|_, at| now - *at < WATCH_TIME);
+
         let Some(latest) = self.vacated.values().max() else { return BTreeSet::new() };
         let interval = ((now - *latest) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL);
         if self.last_check.is_some_and(|last| now < last + interval) {
             return BTreeSet::new();
         }
+
         self.last_check = Some(now);
         self.vacated.keys().copied().collect()
     }

@@ -36,13 +36,13 @@ pub struct Segment {
 impl Segment {
     /// `None` if the address is behind a router, or the link is not Ethernet.
     pub(crate) fn of(address: IpAddr, link: &Link) -> Option<Self> {
+        if link.mac == Mac::default() {
+            return None;
+        }
+
         let network =
-            link.addresses.iter().find(|it| is_network(it) && it.contains(&address))?.trunc();
-        (link.mac != Mac::default()).then_some(Self {
-            interface: link.index,
-            mac: link.mac,
-            network,
-        })
+            link.addresses.iter().find(|own| is_network(own) && own.contains(&address))?;
+        Some(Self { interface: link.index, mac: link.mac, network: network.trunc() })
     }
 }
 
@@ -73,35 +73,24 @@ pub type ProbeResults = BTreeMap<IpAddr, ProbeResult>;
 pub fn follow(mut asked: watch::Receiver<ProbeTargets>) -> watch::Receiver<ProbeResults> {
     let (sender, receiver) = watch::channel(ProbeResults::new());
     tokio::spawn(async move {
-        let mut known: BTreeMap<IpAddr, ProbeHistory> = BTreeMap::new();
+        let mut histories: BTreeMap<IpAddr, ProbeHistory> = BTreeMap::new();
         loop {
-            let questions = asked.borrow_and_update().clone();
-            known.retain(|address, _| questions.addresses.contains_key(address));
+            let targets = asked.borrow_and_update().clone();
+            histories.retain(|address, _| targets.addresses.contains_key(address));
             let now = Instant::now();
-            let is_due = |address: &IpAddr| known.get(address).is_none_or(|it| it.is_due(now));
-            let due = questions.addresses.iter().filter(|(address, _)| is_due(address));
-            let due: BTreeMap<IpAddr, Segment> = due.map(|(address, at)| (*address, *at)).collect();
-            if !due.is_empty() {
-                let answers = find_in_use(due.clone(), questions.nodes.clone()).await;
-                let mut answers = answers.unwrap_or_else(|error| {
-                    warn!(%error, "duplicate address detection failed");
-                    BTreeMap::new()
-                });
-                let now = Instant::now();
-                for address in due.into_keys() {
-                    let answer =
-                        answers.remove(&address).map_or(ProbeResult::Nobody, ProbeResult::Somebody);
-                    known.entry(address).or_default().record_probe(answer, now);
-                }
-            }
-            let answers = known.iter().map(|(address, it)| (*address, it.answer().clone()));
-            let answers: ProbeResults = answers.collect();
+            probe_due(&targets, &mut histories, now).await;
+
+            let results: ProbeResults = histories
+                .iter()
+                .map(|(address, history)| (*address, history.answer().clone()))
+                .collect();
             sender.send_if_modified(|old| {
-                let changed = *old != answers;
-                *old = answers;
+                let changed = *old != results;
+                *old = results;
                 changed
             });
-            let next = known.values().filter_map(ProbeHistory::due).min();
+
+            let next = histories.values().filter_map(ProbeHistory::due).min();
             tokio::select! {
                 () = sender.closed() => return,
                 changed = asked.changed() => if changed.is_err() { return },
@@ -110,6 +99,35 @@ pub fn follow(mut asked: watch::Receiver<ProbeTargets>) -> watch::Receiver<Probe
         }
     });
     receiver
+}
+
+/// Probes the addresses that are new or due, and records the results.
+async fn probe_due(
+    targets: &ProbeTargets,
+    histories: &mut BTreeMap<IpAddr, ProbeHistory>,
+    now: Instant,
+) {
+    let mut due = BTreeMap::new();
+    for (address, segment) in &targets.addresses {
+        if histories.get(address).is_none_or(|history| history.is_due(now)) {
+            due.insert(*address, *segment);
+        }
+    }
+    if due.is_empty() {
+        return;
+    }
+
+    let in_use = find_in_use(due.clone(), targets.nodes.clone()).await;
+    let mut in_use = in_use.unwrap_or_else(|error| {
+        warn!(%error, "duplicate address detection failed");
+        BTreeMap::new()
+    });
+
+    let finished = Instant::now();
+    for address in due.into_keys() {
+        let result = in_use.remove(&address).map_or(ProbeResult::Nobody, ProbeResult::Somebody);
+        histories.entry(address).or_default().record_probe(result, finished);
+    }
 }
 
 #[deprecated = "renamed to `ProbeTargets`"]

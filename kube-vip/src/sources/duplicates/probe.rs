@@ -33,24 +33,21 @@ pub(crate) async fn find_in_use(
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
     tokio::task::spawn_blocking(move || {
         let mut found = probe_all(&addresses)?;
-        if found.is_empty() {
-            return Ok(found);
-        }
-        // Identify the nodes and ARP proxies on each segment that had a reply.
         let segments: BTreeSet<Segment> =
-            found.keys().filter_map(|it| addresses.get(it)).copied().collect();
+            found.keys().filter_map(|address| addresses.get(address)).copied().collect();
+
+        // Identify the nodes and ARP proxies on each segment that had a reply.
         for segment in segments {
-            let is_near = |it: &&IpAddr| segment.network.contains(*it);
-            let of_nodes = nodes.iter().filter(is_near).map(|it| (*it, segment)).collect();
-            let of_nodes: BTreeSet<Mac> = probe_all(&of_nodes)?.into_values().collect();
-            let others =
-                random_addresses(&segment.network).filter(|it| !addresses.contains_key(it));
-            let others: Vec<Mac> =
-                probe_all(&others.map(|it| (it, segment)).collect())?.into_values().collect();
-            let is_for_all = |mac: &Mac| others.iter().filter(|it| *it == mac).count() > 1;
+            let near_nodes = nodes.iter().filter(|node| segment.network.contains(*node));
+            let node_macs = responders(segment, near_nodes.copied().collect())?;
+            let samples =
+                random_addresses(&segment.network).filter(|sample| !addresses.contains_key(sample));
+            let sample_macs = responders(segment, samples.collect())?;
+
             found.retain(|address, mac| {
-                addresses.get(address) != Some(&segment)
-                    || !of_nodes.contains(&*mac) && !is_for_all(mac)
+                let is_proxy = sample_macs.iter().filter(|other| *other == mac).count() > 1;
+                let is_ignored = node_macs.contains(mac) || is_proxy;
+                addresses.get(address) != Some(&segment) || !is_ignored
             });
         }
         Ok(found)
@@ -58,13 +55,21 @@ pub(crate) async fn find_in_use(
     .await?
 }
 
+/// The MAC address of each of `addresses` that is in use on a segment. Blocks.
+fn responders(segment: Segment, addresses: Vec<IpAddr>) -> io::Result<Vec<Mac>> {
+    let targets = addresses.into_iter().map(|address| (address, segment)).collect();
+    Ok(probe_all(&targets)?.into_values().collect())
+}
+
 /// Random addresses in `network`.
 fn random_addresses(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
-    let (network, random) = (*network, RandomState::new());
-    let free = u32::from(network.max_prefix_len() - network.prefix_len());
+    let network = *network;
+    let random = RandomState::new();
+    let host_bits = u32::from(network.max_prefix_len() - network.prefix_len());
+    let host_mask = !u128::MAX.checked_shl(host_bits).unwrap_or(0);
+
     (0..PROXY_ARP_SAMPLES).map(move |number| {
-        let host =
-            u128::from(random.hash_one(number)) & !(u128::MAX.checked_shl(free).unwrap_or(0));
+        let host = u128::from(random.hash_one(number)) & host_mask;
         match network.network() {
             IpAddr::V4(v4) => Ipv4Addr::from_bits(v4.to_bits() | host as u32).into(),
             IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() | host).into(),
@@ -79,23 +84,26 @@ pub(crate) fn probe_all(
     if addresses.is_empty() {
         return Ok(BTreeMap::new());
     }
+
     let own: BTreeSet<Mac> = addresses.values().map(|segment| segment.mac).collect();
     let mut prober = Prober::open()?;
     let mut found = BTreeMap::new();
+
     for _ in 0..ROUNDS {
-        let left = addresses.iter().filter(|(address, _)| !found.contains_key(*address));
-        let left: Vec<(IpAddr, Segment)> =
-            left.map(|(address, segment)| (*address, *segment)).collect();
-        for some in left.chunks(BURST) {
-            for (address, Segment { interface, mac, .. }) in some {
+        let pending = addresses.iter().filter(|(address, _)| !found.contains_key(*address));
+        let pending: Vec<(IpAddr, Segment)> =
+            pending.map(|(address, segment)| (*address, *segment)).collect();
+        for burst in pending.chunks(BURST) {
+            for (address, Segment { interface, mac, .. }) in burst {
                 // Ignore send errors: a link that is down has no conflicts, and a full queue drains by the next
                 // round.
                 let _ = prober.send(*interface, *mac, *address);
             }
-            if left.len() > BURST {
+            if pending.len() > BURST {
                 sleep(PAUSE);
             }
         }
+
         prober.listen(PERIOD, |Reply { address, mac, .. }| {
             if addresses.contains_key(&address) && !own.contains(&mac) {
                 found.insert(address, mac);

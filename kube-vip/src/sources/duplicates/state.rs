@@ -19,13 +19,13 @@ pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct ProbeHistory {
     answer: ProbeResult,
     /// The times of the first and the latest reply.
-    taken: Option<(Instant, Instant)>,
+    replies: Option<(Instant, Instant)>,
     due: Option<Instant>,
 }
 
 impl Default for ProbeHistory {
     fn default() -> Self {
-        Self { answer: ProbeResult::Nobody, taken: None, due: None }
+        Self { answer: ProbeResult::Nobody, replies: None, due: None }
     }
 }
 
@@ -33,17 +33,19 @@ impl ProbeHistory {
     /// Records a probe result and schedules the next probe.
     pub(super) fn record_probe(&mut self, answer: ProbeResult, now: Instant) {
         if answer == ProbeResult::Nobody {
-            let is_back =
-                |(since, last): (Instant, Instant)| now - last < (last - since).min(MAX_SILENCE);
-            if !self.taken.is_some_and(is_back) {
+            let may_return = self
+                .replies
+                .is_some_and(|(since, last)| now - last < (last - since).min(MAX_SILENCE));
+            if !may_return {
                 *self = Self::default();
                 return;
             }
         } else {
-            self.taken = Some((self.taken.map_or(now, |(since, _)| since), now));
+            self.replies = Some((self.replies.map_or(now, |(since, _)| since), now));
             self.answer = answer;
         }
-        let since = self.taken.map_or(now, |(since, _)| since);
+
+        let since = self.replies.map_or(now, |(since, _)| since);
         self.due = Some(now + ((now - since) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL));
     }
 
@@ -53,7 +55,7 @@ impl ProbeHistory {
 
     /// The time from the first reply to the latest.
     pub(super) fn presence(&self) -> Duration {
-        self.taken.map_or(Duration::ZERO, |(since, last)| last - since)
+        self.replies.map_or(Duration::ZERO, |(since, last)| last - since)
     }
 
     /// When to probe again; `None` if the address is free.

@@ -49,17 +49,18 @@ impl Origin {
     pub fn parse(&self, bytes: &[u8]) -> Result<Config, ConfigError> {
         let mut config = Config::parse_given(bytes, &self.name(), &host_name(), &self.given)?;
         config.limits.ipv6 = needs_ipv6(&config);
-        let has_commands = config.commands().next().is_some();
-        if let Some(Err(error)) =
-            self.file.as_deref().filter(|_| has_commands).map(root_owned::check)
+
+        if let Some(path) = &self.file
+            && config.commands().next().is_some()
+            && let Err(error) = root_owned::check(path)
         {
-            return Err(ConfigError::whole(
-                &self.name(),
-                None,
-                format!("contains commands, but {error}"),
-            ));
+            let message = format!("contains commands, but {error}");
+            return Err(ConfigError::whole(&self.name(), None, message));
         }
-        if let (Some(SecretSource::Text(_)), Some(path)) = (config.election.secret(), &self.file) {
+
+        if let Some(path) = &self.file
+            && matches!(config.election.secret(), Some(SecretSource::Text(_)))
+        {
             config.notices.extend(secret_file::exposure(path));
         }
         Ok(config)
@@ -80,6 +81,7 @@ pub(super) fn read_regular(path: &Path) -> std::io::Result<Vec<u8>> {
     if !kind.is_file() && !kind.is_dir() {
         return Err(std::io::Error::other("not a regular file"));
     }
+
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)

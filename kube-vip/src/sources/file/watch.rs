@@ -49,39 +49,9 @@ fn watch_every(
         });
         return receiver;
     };
-    tokio::spawn(async move {
-        let mut hangup = signal(SignalKind::hangup())
-            .inspect_err(|error| tracing::warn!(%error, "failed to install the SIGHUP handler"))
-            .ok();
-        let mut watcher = Watcher { path, origin, seen: None, stamp: None, misses: 0 };
-        let mut current = Some(current);
-        loop {
-            if let Some(result) = watcher.poll().await {
-                // The first poll counts as a change only if the file differs from the one loaded at startup.
-                let known = current.take().is_some_and(|config| result.as_ref() == Ok(&*config));
-                let result = result.map(|it| Change::All(Box::new(it), ServicePorts::default()));
-                if !known && sender.send(result).await.is_err() {
-                    return;
-                }
-            }
-            let hung_up = async {
-                match &mut hangup {
-                    Some(hangup) => hangup.recv().await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = tokio::time::sleep(interval) => {}
-                _ = hung_up => {
-                    tracing::info!(path = %watcher.path.display(), "SIGHUP: rereading the configuration");
-                    // `kube-vip reload` waits for the result, even if nothing has changed.
-                    watcher.stamp = None;
-                    watcher.seen = None;
-                }
-                () = sender.closed() => return,
-            }
-        }
-    });
+
+    let watcher = Watcher { path, origin, seen: None, stamp: None, misses: 0 };
+    tokio::spawn(watcher.run(interval, current, sender));
     receiver
 }
 
@@ -102,6 +72,47 @@ enum Content {
 }
 
 impl Watcher {
+    async fn run(
+        mut self,
+        interval: Duration,
+        initial: Arc<Config>,
+        sender: mpsc::Sender<Result<Change, ConfigError>>,
+    ) {
+        let mut hangup = signal(SignalKind::hangup())
+            .inspect_err(|error| tracing::warn!(%error, "failed to install the SIGHUP handler"))
+            .ok();
+        let mut initial = Some(initial);
+
+        loop {
+            if let Some(result) = self.poll().await {
+                // The first poll counts as a change only if the file differs from the one loaded at startup.
+                let is_known = initial.take().is_some_and(|config| result.as_ref() == Ok(&*config));
+                let change =
+                    result.map(|config| Change::All(Box::new(config), ServicePorts::default()));
+                if !is_known && sender.send(change).await.is_err() {
+                    return;
+                }
+            }
+
+            let hung_up = async {
+                match &mut hangup {
+                    Some(hangup) => hangup.recv().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = tokio::time::sleep(interval) => {}
+                _ = hung_up => {
+                    tracing::info!(path = %self.path.display(), "SIGHUP: rereading the configuration");
+                    // `kube-vip reload` waits for the result, even if nothing has changed.
+                    self.stamp = None;
+                    self.seen = None;
+                }
+                () = sender.closed() => return,
+            }
+        }
+    }
+
     /// Parses the file if its content has changed.
     async fn poll(&mut self) -> Option<Result<Config, ConfigError>> {
         let path = self.path.clone();
@@ -109,10 +120,11 @@ impl Watcher {
         if stamp.is_some() && stamp == self.stamp {
             return None;
         }
+
         let (content, bytes) = self.read_until_stable().await;
-        let known = self.seen.as_ref() == Some(&content);
+        let is_known = self.seen.as_ref() == Some(&content);
         match &bytes {
-            Err(_) if !known && self.misses + 1 < MAX_READ_FAILURES && self.seen.is_some() => {
+            Err(_) if !is_known && self.misses + 1 < MAX_READ_FAILURES && self.seen.is_some() => {
                 self.misses += 1;
                 return None;
             }
@@ -122,16 +134,17 @@ impl Watcher {
                 self.stamp = stamp.filter(|stamp| !stamp.is_fresh());
             }
         }
-        if known {
+        if is_known {
             return None;
         }
+
         self.seen = Some(content);
         let origin = self.origin.clone();
-        let parse = move || match bytes {
+        let parsing = spawn_blocking(move || match bytes {
             Ok(bytes) => origin.parse(&bytes),
             Err(error) => Err(origin::unreadable(&origin.name(), &error)),
-        };
-        spawn_blocking(parse).await.ok()
+        });
+        parsing.await.ok()
     }
 
     /// Reads until two reads agree.
@@ -146,6 +159,7 @@ impl Watcher {
             if self.seen.as_ref() == Some(&content) || before.as_ref() == Some(&content) {
                 return (content, bytes);
             }
+
             before = Some(content);
             tokio::time::sleep(SETTLE).await;
         }
@@ -187,7 +201,8 @@ impl Stamp {
 
     fn is_fresh(&self) -> bool {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let age = i64::try_from(now.as_secs()).unwrap_or(i64::MAX).saturating_sub(self.changed.0);
+        let (changed, _nanoseconds) = self.changed;
+        let age = i64::try_from(now.as_secs()).unwrap_or(i64::MAX).saturating_sub(changed);
         age <= FRESH.as_secs() as i64
     }
 }

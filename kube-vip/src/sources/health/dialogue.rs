@@ -26,30 +26,37 @@ pub(super) async fn perform(
                 stream.write_all(bytes).await?;
                 stream.flush().await?;
             }
-            Step::Expect(pattern) => {
-                *stage = format!(
-                    "{} {}",
-                    if pattern.is_forbidden { "reject" } else { "expect" },
-                    quote(&pattern.regex)
-                );
-                let regex = compile(pattern)?;
-                let is_enough =
-                    |it: &[u8]| !it.is_empty() && (pattern.is_forbidden || regex.is_match(it));
-                read_until(stream, &mut received, |it| !it.is_empty()).await?;
-                // Only a status word is shown, since a server may go on to repeat a password.
-                if let Some(word) = String::from_utf8_lossy(&received).split_whitespace().next() {
-                    *stage = format!("{stage}, got {}…", quote(word));
-                }
-                read_until(stream, &mut received, is_enough).await?;
-                if received.is_empty() || regex.is_match(&received) == pattern.is_forbidden {
-                    return Err(io::Error::other(if received.is_empty() {
-                        "no answer"
-                    } else {
-                        "wrong answer"
-                    }));
-                }
-            }
+            Step::Expect(pattern) => expect(stream, pattern, &mut received, stage).await?,
         }
+    }
+    Ok(())
+}
+
+async fn expect(
+    stream: &mut Stream,
+    pattern: &Pattern,
+    received: &mut Vec<u8>,
+    stage: &mut String,
+) -> io::Result<()> {
+    let verb = if pattern.is_forbidden { "reject" } else { "expect" };
+    *stage = format!("{verb} {}", quote(&pattern.regex));
+    let regex = compile(pattern)?;
+
+    read_until(stream, received, |bytes| !bytes.is_empty()).await?;
+    // Only a status word is shown, since a server may go on to repeat a password.
+    if let Some(word) = String::from_utf8_lossy(received).split_whitespace().next() {
+        *stage = format!("{stage}, got {}…", quote(word));
+    }
+
+    let is_enough =
+        |bytes: &[u8]| !bytes.is_empty() && (pattern.is_forbidden || regex.is_match(bytes));
+    read_until(stream, received, is_enough).await?;
+
+    if received.is_empty() {
+        return Err(io::Error::other("no answer"));
+    }
+    if regex.is_match(received) == pattern.is_forbidden {
+        return Err(io::Error::other("wrong answer"));
     }
     Ok(())
 }

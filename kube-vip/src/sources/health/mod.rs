@@ -21,6 +21,7 @@ mod task;
 mod threshold;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -110,34 +111,19 @@ impl Checks {
     /// Starts and stops tasks to match `wanted`. On return, each check has a state.
     pub(crate) fn set(&mut self, wanted: &BTreeSet<Check>, saved: &Verdicts) {
         let now = Instant::now();
-        self.tasks
-            .extract_if(.., |check, _| !wanted.contains(check))
-            .for_each(|(_, task)| task.abort());
+        for (_, task) in self.tasks.extract_if(.., |check, _| !wanted.contains(check)) {
+            task.abort();
+        }
+
         self.healths.send_if_modified(|healths| {
             let ended =
                 Healths::from_iter(healths.extract_if(.., |check, _| !wanted.contains(check)));
-            let by_question =
-                BTreeMap::from_iter(ended.iter().map(|(check, it)| (check.question(), it)));
-            // A backend whose check is edited stays in use until the first result, unless some old check failed it.
-            let mut by_backend = BTreeMap::new();
-            for (check, health) in &ended {
-                *by_backend.entry(check.backend).or_insert(true) &= health.up;
-            }
+            let history = History::new(&ended, saved);
             let new = Vec::from_iter(wanted.iter().filter(|check| !self.tasks.contains_key(check)));
             self.unreachable.send_modify(|checks| carry_over(checks, wanted, &new));
 
             for (position, check) in (0..).zip(new) {
-                let (question, unknown) = (check.question(), Health::unknown(now));
-                let health = match (by_question.get(&question), saved.get(&question)) {
-                    // Only the timing or thresholds have changed.
-                    (Some(health), _) => Health::clone(health),
-                    _ if check.how.held => unknown,
-                    (_, Some(Some(error))) => {
-                        Health { up: false, sure: true, error: Some(error.clone()), ..unknown }
-                    }
-                    (_, Some(None)) => Health { sure: true, ..unknown },
-                    _ => Health { up: by_backend.get(&check.backend) == Some(&true), ..unknown },
-                };
+                let health = history.initial_health(check, now);
                 let task = task::run(
                     check.clone(),
                     health.clone(),
@@ -155,6 +141,48 @@ impl Checks {
     }
 }
 
+/// The earlier results from which new checks start.
+struct History<'a> {
+    /// The checks that have just ended, by [`Check::question`].
+    ended: BTreeMap<String, &'a Health>,
+    /// Whether each backend has passed all of its checks that have just ended.
+    was_up: BTreeMap<SocketAddr, bool>,
+    saved: &'a Verdicts,
+}
+
+impl<'a> History<'a> {
+    fn new(ended: &'a Healths, saved: &'a Verdicts) -> Self {
+        let mut history = Self { ended: BTreeMap::new(), was_up: BTreeMap::new(), saved };
+        for (check, health) in ended {
+            history.ended.insert(check.question(), health);
+            *history.was_up.entry(check.backend).or_insert(true) &= health.up;
+        }
+        history
+    }
+
+    fn initial_health(&self, check: &Check, now: Instant) -> Health {
+        let question = check.question();
+        if let Some(health) = self.ended.get(&question) {
+            // Only the timing or thresholds have changed.
+            return Health::clone(health);
+        }
+
+        let unknown = Health::unknown(now);
+        if check.how.held {
+            return unknown;
+        }
+
+        match self.saved.get(&question) {
+            Some(Some(error)) => {
+                Health { up: false, sure: true, error: Some(error.clone()), ..unknown }
+            }
+            Some(None) => Health { sure: true, ..unknown },
+            // A backend whose check is edited stays in use until the first result, unless some old check failed it.
+            None => Health { up: self.was_up.get(&check.backend) == Some(&true), ..unknown },
+        }
+    }
+}
+
 /// Removes the checks that have ended. A new check replaces one that differs only in timing or thresholds.
 fn carry_over(checks: &mut BTreeSet<Check>, wanted: &BTreeSet<Check>, new: &[&Check]) {
     let ended = checks.extract_if(.., |check| !wanted.contains(check));
@@ -169,7 +197,9 @@ fn carry_over(checks: &mut BTreeSet<Check>, wanted: &BTreeSet<Check>, new: &[&Ch
 
 impl Drop for Checks {
     fn drop(&mut self) {
-        self.tasks.values().for_each(AbortHandle::abort);
+        for task in self.tasks.values() {
+            task.abort();
+        }
     }
 }
 

@@ -171,9 +171,8 @@ impl Prober {
 
         let mut socket = connect::open(address).await?;
         if let Some(version) = proxy_protocol {
-            socket
-                .write_all(&proxy_protocol::header(version, socket.local_addr()?, address))
-                .await?;
+            let header = proxy_protocol::header(version, socket.local_addr()?, address);
+            socket.write_all(&header).await?;
         }
         let stream = stream.insert(Box::new(socket));
         *is_connected = true;
@@ -202,13 +201,8 @@ impl Prober {
             }
             (_, Some(Test::MySql { user })) => {
                 *stage = "mysql".into();
-                Box::pin(databases::mysql::check(
-                    stream,
-                    user.as_deref(),
-                    &mut self.mysql_user,
-                    tls,
-                ))
-                .await
+                let user = user.as_deref();
+                Box::pin(databases::mysql::check(stream, user, &mut self.mysql_user, tls)).await
             }
             (_, Some(Test::PostgreSql { user })) => {
                 *stage = "postgresql".into();

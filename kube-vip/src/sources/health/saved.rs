@@ -1,7 +1,7 @@
 //! Hands the checks' verdicts to the next agent, so that a restart changes no table.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Healths;
 use crate::linux::{StateFile, run_dir};
@@ -14,35 +14,45 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 
 pub(crate) struct SavedVerdicts {
     file: StateFile,
-    written: (Verdicts, Option<std::time::Instant>),
+    written: Verdicts,
+    written_at: Option<Instant>,
 }
 
 impl SavedVerdicts {
     pub(crate) fn of(instance: &str) -> Self {
         Self {
             file: StateFile::new(&run_dir(), instance, "health", ""),
-            written: Default::default(),
+            written: Verdicts::new(),
+            written_at: None,
         }
     }
 
     pub(crate) fn read(&self) -> Verdicts {
-        self.file.read().ok().filter(|(_, age)| *age < MAX_AGE).unwrap_or_default().0
+        match self.file.read() {
+            Ok((verdicts, age)) if age < MAX_AGE => verdicts,
+            _ => Verdicts::new(),
+        }
     }
 
     pub(crate) fn update(&mut self, healths: &Healths) {
-        let settled = healths.iter().filter(|(check, health)| health.sure && !check.how.held);
-        let verdicts = Verdicts::from_iter(settled.map(|(check, health)| {
-            (
-                check.question(),
-                (!health.up).then(|| health.error.clone().unwrap_or("recovering".into())),
-            )
-        }));
-        let is_old = self.written.1.is_some_and(|at| at.elapsed() > MAX_AGE / 2);
-        if verdicts != self.written.0 || is_old {
-            if let Err(error) = self.file.write(&verdicts) {
-                tracing::debug!(%error, "failed to save the health verdicts");
+        let mut verdicts = Verdicts::new();
+        for (check, health) in healths {
+            if health.sure && !check.how.held {
+                let error =
+                    (!health.up).then(|| health.error.clone().unwrap_or("recovering".into()));
+                verdicts.insert(check.question(), error);
             }
-            self.written = (verdicts, Some(std::time::Instant::now()));
         }
+
+        let is_old = self.written_at.is_some_and(|time| time.elapsed() > MAX_AGE / 2);
+        if verdicts == self.written && !is_old {
+            return;
+        }
+
+        if let Err(error) = self.file.write(&verdicts) {
+            tracing::debug!(%error, "failed to save the health verdicts");
+        }
+        self.written = verdicts;
+        self.written_at = Some(Instant::now());
     }
 }

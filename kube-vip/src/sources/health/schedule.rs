@@ -23,12 +23,12 @@ pub(super) struct Schedule {
     /// Delay before the next early probe.
     pause: Duration,
     /// The end of fast probing.
-    expected: Option<Instant>,
+    fast_until: Option<Instant>,
 }
 
 impl Schedule {
     pub(super) fn new(period: Duration, first: Instant) -> Self {
-        Self { period, next: first, pause: Duration::ZERO, expected: None }
+        Self { period, next: first, pause: Duration::ZERO, fast_until: None }
     }
 
     /// When the next probe is due.
@@ -47,20 +47,21 @@ impl Schedule {
         self.pause = Duration::ZERO;
     }
 
-    /// Schedules the probe after the one started at `begun`. `is_gone` means that the server has stopped or is
+    /// Schedules the probe after the one that began at `started`. `is_gone` means that the server has stopped or is
     /// stopping.
     pub(super) fn probed(&mut self, started: Instant, is_gone: bool) {
         if is_gone {
-            self.expected = Some(started + FAST_DURATION);
+            self.fast_until = Some(started + FAST_DURATION);
         }
-        let is_expected = self.expected.is_some_and(|until| started < until);
-        self.next =
-            started + if is_expected { FAST_INTERVAL.min(self.period) } else { self.period };
+
+        let is_fast = self.fast_until.is_some_and(|until| started < until);
+        let interval = if is_fast { FAST_INTERVAL.min(self.period) } else { self.period };
+        self.next = started + interval;
     }
 
     /// Ends fast probing because the backend has recovered.
     pub(super) fn recovered(&mut self) {
-        self.expected = None;
+        self.fast_until = None;
     }
 }
 

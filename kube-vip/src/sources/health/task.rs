@@ -25,33 +25,23 @@ const PROBATION_PERIOD: Duration = Duration::from_millis(500);
 /// Runs until it is aborted. `position` counts the checks that start together.
 pub(super) async fn run(
     check: Check,
-    mut health: Health,
+    health: Health,
     position: u32,
     healths: watch::Sender<Healths>,
     unreachable: watch::Sender<BTreeSet<Check>>,
     slots: Arc<Semaphore>,
     in_progress: Arc<RwLock<()>>,
 ) {
-    let (how, mut prober) = (&check.how, Prober::new(&check));
-    let first = Instant::now() + if how.held { phase(how.period) } else { STAGGER * position };
-    let mut pace = Schedule::new(how.period, first);
-    let mut tally = Threshold::new(health.up, how.fall, how.rise);
-    let mut local_error = None;
+    let how = &check.how;
+    let mut prober = Prober::new(&check);
+    let mut state = State::new(how, health, position);
+
     loop {
-        let is_lost = tokio::select! {
-            () = sleep_until(pace.next()) => false,
-            () = prober.wait_for_close() => true,
-        };
-        if is_lost {
-            pace.on_connection_closed(Instant::now());
-            sleep_until(pace.next()).await;
-        } else {
-            pace.reset_backoff();
-        }
+        let is_lost = wait_for_turn(&mut state.schedule, &mut prober).await;
         let Ok(_permit) = slots.acquire().await else { return };
 
         // A shutdown waits only for the probes that are expected to end soon.
-        let is_awaited = health.sure && health.error.is_none() && !how.held;
+        let is_awaited = state.health.sure && state.health.error.is_none() && !how.held;
         let guard = is_awaited.then_some(Arc::clone(&in_progress).read_owned().await);
 
         let started = Instant::now();
@@ -66,56 +56,123 @@ pub(super) async fn run(
             was_held && !prober.has_open_connection() && started.elapsed() < how.timeout;
         let is_ending =
             (is_lost || is_dropped) && matches!(outcome, Outcome::Failed { is_refused: false, .. });
-        pace.probed(started, is_refused || is_ending);
+        state.schedule.probed(started, is_refused || is_ending);
 
         let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
-        let before = health.clone();
-        health.error = match outcome {
-            Outcome::Passed => None,
-            Outcome::Failed { error, .. } => Some(error),
-            Outcome::CouldNotRun(error) if health.is_pending() => Some(error),
-            Outcome::CouldNotRun(error) => {
-                if local_error.replace(error.clone()).as_ref() != Some(&error) {
-                    warn!(%error, "{check} could not run; keeping its last result");
-                }
-                continue;
-            }
-        };
-        local_error = None;
-        let passed = health.error.is_none();
-        health.sure |= passed;
-        if !before.sure && !how.held {
-            tally = Threshold::new(passed, how.fall, how.rise);
-            (health.up, health.sure) = (passed, passed || started > first + PROBATION);
-        } else if let Some(change) =
-            if is_refused { tally.force_down() } else { tally.record(passed) }
-        {
-            (health.up, health.sure, health.since) = (change == Change::Up, true, Instant::now());
-            if health.up {
-                pace.recovered();
-            }
+        let before = state.health.clone();
+        if !state.record_error(&check, outcome) {
+            continue;
         }
-        if !how.held {
-            let is_from_end =
-                how.options.as_ref().is_some_and(|options| options.is_period_from_end);
-            let from = if is_from_end { Instant::now() } else { started };
-            pace = Schedule::new(how.period, from + period(&check, &health));
-        }
-        log_change(&check, &before, &health, is_refused);
+        state.update_health(how, started, is_refused);
+        state.reschedule(&check, started);
+        log_change(&check, &before, &state.health, is_refused);
 
         healths.send_if_modified(|healths| {
             let Some(published) = healths.get_mut(&check) else { return false };
-            published.clone_from(&health);
+            published.clone_from(&state.health);
 
             let has_new_reachability = unreachable.send_if_modified(|checks| {
-                if failed_to_connect && !health.up {
+                if failed_to_connect && !state.health.up {
                     checks.insert(check.clone())
                 } else {
                     checks.remove(&check)
                 }
             });
-            has_new_reachability || has_new_state(&check, &before, &health)
+            has_new_reachability || has_new_state(&check, &before, &state.health)
         });
+    }
+}
+
+/// Waits until the next probe is due. Returns whether the server has closed the held connection.
+async fn wait_for_turn(schedule: &mut Schedule, prober: &mut Prober) -> bool {
+    let is_lost = tokio::select! {
+        () = sleep_until(schedule.next()) => false,
+        () = prober.wait_for_close() => true,
+    };
+
+    if is_lost {
+        schedule.on_connection_closed(Instant::now());
+        sleep_until(schedule.next()).await;
+    } else {
+        schedule.reset_backoff();
+    }
+    is_lost
+}
+
+/// What a task keeps between its probes.
+struct State {
+    health: Health,
+    threshold: Threshold,
+    schedule: Schedule,
+    first_probe: Instant,
+    /// Why the last probe could not run. It is logged only once.
+    local_error: Option<String>,
+}
+
+impl State {
+    fn new(how: &HealthCheck, health: Health, position: u32) -> Self {
+        let delay = if how.held { phase(how.period) } else { STAGGER * position };
+        let first_probe = Instant::now() + delay;
+        Self {
+            threshold: Threshold::new(health.up, how.fall, how.rise),
+            health,
+            schedule: Schedule::new(how.period, first_probe),
+            first_probe,
+            local_error: None,
+        }
+    }
+
+    /// Stores a probe's error, or clears the last one. Returns false if the outcome does not count.
+    fn record_error(&mut self, check: &Check, outcome: Outcome) -> bool {
+        self.health.error = match outcome {
+            Outcome::Passed => None,
+            Outcome::Failed { error, .. } => Some(error),
+            Outcome::CouldNotRun(error) if self.health.is_pending() => Some(error),
+            Outcome::CouldNotRun(error) => {
+                if self.local_error.as_ref() != Some(&error) {
+                    warn!(%error, "{check} could not run; keeping its last result");
+                    self.local_error = Some(error);
+                }
+                return false;
+            }
+        };
+        self.local_error = None;
+        true
+    }
+
+    /// Marks the backend up or down after the probe that began at `started`.
+    fn update_health(&mut self, how: &HealthCheck, started: Instant, is_refused: bool) {
+        let passed = self.health.error.is_none();
+        if !self.health.sure && !how.held {
+            self.threshold = Threshold::new(passed, how.fall, how.rise);
+            self.health.up = passed;
+            self.health.sure = passed || started > self.first_probe + PROBATION;
+            return;
+        }
+
+        self.health.sure |= passed;
+        let change =
+            if is_refused { self.threshold.force_down() } else { self.threshold.record(passed) };
+        let Some(change) = change else { return };
+
+        self.health.up = change == Change::Up;
+        self.health.sure = true;
+        self.health.since = Instant::now();
+        if self.health.up {
+            self.schedule.recovered();
+        }
+    }
+
+    /// Applies the period for the backend's new state. A held check keeps its schedule.
+    fn reschedule(&mut self, check: &Check, started: Instant) {
+        let how = &check.how;
+        if how.held {
+            return;
+        }
+
+        let is_from_end = how.options.as_ref().is_some_and(|options| options.is_period_from_end);
+        let from = if is_from_end { Instant::now() } else { started };
+        self.schedule = Schedule::new(how.period, from + period(check, &self.health));
     }
 }
 
@@ -144,9 +201,13 @@ pub(crate) fn period_after(how: &HealthCheck, is_up: bool, has_passed: bool) -> 
 }
 
 fn log_change(check: &Check, before: &Health, health: &Health, is_refused: bool) {
+    let was_up = before.up || before.is_pending();
+    if health.up == was_up {
+        return;
+    }
+
     let is_first = !before.sure && !check.how.held;
     match &health.error {
-        _ if health.up == (before.up || before.is_pending()) => {}
         Some(error) if is_refused => warn!(%error, "backend is down: {check} was refused"),
         Some(error) if is_first => warn!(%error, "backend is down: {check} failed"),
         Some(error) => warn!(%error, "backend is down: {check} failed {} times", check.how.fall),

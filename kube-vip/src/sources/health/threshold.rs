@@ -28,13 +28,16 @@ impl Threshold {
             self.against = 0;
             return None;
         }
+
         self.against += 1;
         let (needed, change) =
             if self.up { (self.fall, Change::Down) } else { (self.rise, Change::Up) };
         if self.against < needed {
             return None;
         }
-        *self = Self { up: !self.up, against: 0, ..self.clone() };
+
+        self.up = !self.up;
+        self.against = 0;
         Some(change)
     }
 

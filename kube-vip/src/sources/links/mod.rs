@@ -53,12 +53,14 @@ pub type Links = BTreeMap<String, Link>;
 /// Lists the current interfaces and their addresses.
 pub async fn snapshot() -> Result<Links, NetlinkError> {
     let requests = Requests::open()?;
+
     let mut query = LinkMessage::default();
     // Statistics make up most of a link message and are not needed.
     query.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
     let links = requests.dump("list the interfaces", RouteNetlinkMessage::GetLink(query)).await?;
     let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let addresses = requests.dump("list the addresses", query).await?;
+
     let mut links = assemble(links, addresses);
     for (name, link) in links.iter_mut().filter(|(_, link)| link.kind.is_empty()) {
         link.driver = driver(name).unwrap_or_default();
@@ -87,13 +89,13 @@ async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkErr
 async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
     let mut refresh_at = Instant::now() + RESYNC_INTERVAL;
     loop {
-        let (alive, first) = tokio::select! {
+        let (is_open, first) = tokio::select! {
             biased;
             () = links.closed() => return,
             () = sleep_until(refresh_at) => (true, None),
             event = events.next() => (event.is_some(), event),
         };
-        if !alive {
+        if !is_open {
             warn!("netlink link event stream closed; resubscribing");
             sleep(RETRY).await;
             match Events::open(&GROUPS, buffer) {
@@ -101,30 +103,27 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
                 Err(error) => warn!(%error, "failed to subscribe to netlink link events"),
             }
         }
-        let (mut vips, mut only_vips) = (Vec::new(), first.is_some());
-        for event in first.into_iter().chain(std::iter::from_fn(|| events.try_next())) {
-            if matches!(event, Event::Lost) {
-                debug!("lost netlink link events; listing all interfaces again");
-            }
-            match VipEvent::read(&event).filter(|_| vips.len() < MAX_VIP_EVENTS) {
-                Some(vip) => vips.push(vip),
-                None => only_vips = false,
-            }
-        }
-        if only_vips {
-            links
-                .send_if_modified(|links| vips.iter().fold(false, |any, it| it.apply(links) | any));
+
+        if let Some(vips) = drain_vip_events(first, &mut events) {
+            links.send_if_modified(|links| {
+                let mut changed = false;
+                for vip in &vips {
+                    changed |= vip.apply(links);
+                }
+                changed
+            });
             sleep(throttle::pause_after(Duration::ZERO, 0)).await;
             continue;
         }
+
         let started = Instant::now();
         refresh_at = started + RESYNC_INTERVAL;
         match snapshot().await {
-            Ok(now) => {
-                let entries = now.values().map(|link| 1 + link.addresses.len()).sum();
+            Ok(current) => {
+                let entries = current.values().map(|link| 1 + link.addresses.len()).sum();
                 links.send_if_modified(|known| {
-                    let changed = *known != now;
-                    *known = now;
+                    let changed = *known != current;
+                    *known = current;
                     changed
                 });
                 sleep(throttle::pause_after(started.elapsed(), entries)).await;
@@ -138,37 +137,61 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
     }
 }
 
+/// Consumes all queued events. Returns them, with `first`, if they can be applied without a full dump.
+fn drain_vip_events(first: Option<Event>, events: &mut Events) -> Option<Vec<VipEvent>> {
+    let mut vips = Vec::new();
+    let mut needs_dump = first.is_none();
+
+    let mut next = first.or_else(|| events.try_next());
+    while let Some(event) = next {
+        if matches!(event, Event::Lost) {
+            debug!("lost netlink link events; listing all interfaces again");
+        }
+        match VipEvent::read(&event) {
+            Some(vip) if vips.len() < MAX_VIP_EVENTS => vips.push(vip),
+            _ => needs_dump = true,
+        }
+        next = events.try_next();
+    }
+
+    if needs_dump { None } else { Some(vips) }
+}
+
 /// An agent has added or removed a VIP.
 struct VipEvent {
     interface: u32,
     address: IpNet,
-    is_there: bool,
+    is_added: bool,
 }
 
 impl VipEvent {
     /// Recognises a VIP as a deprecated /32 or /128 address with a metric (see `drivers/addresses/entry.rs`).
     fn read(event: &Event) -> Option<Self> {
-        let (message, is_there) = match event {
+        let (message, is_added) = match event {
             Event::Message(RouteNetlinkMessage::NewAddress(message)) => (message, true),
             Event::Message(RouteNetlinkMessage::DelAddress(message)) => (message, false),
             _ => return None,
         };
+
         let address = IpNet::from(local_address(message)?);
-        let has_metric = |it: &AddressAttribute| matches!(it, AddressAttribute::RoutePriority(_));
+        let has_metric = message
+            .attributes
+            .iter()
+            .any(|attribute| matches!(attribute, AddressAttribute::RoutePriority(_)));
         let is_vip = message.header.prefix_len == address.prefix_len()
             && message.header.flags.contains(AddressHeaderFlags::Deprecated)
-            && message.attributes.iter().any(has_metric);
-        is_vip.then_some(Self { interface: message.header.index, address, is_there })
+            && has_metric;
+        is_vip.then_some(Self { interface: message.header.index, address, is_added })
     }
 
     /// Returns whether `links` changed.
     fn apply(&self, links: &mut Links) -> bool {
-        let Some(link) = links.values_mut().find(|it| it.index == self.interface) else {
+        let Some(link) = links.values_mut().find(|link| link.index == self.interface) else {
             return false;
         };
-        match link.addresses.iter().rposition(|it| *it == self.address) {
-            None if self.is_there => link.addresses.push(self.address),
-            Some(place) if !self.is_there => drop(link.addresses.remove(place)),
+        match link.addresses.iter().rposition(|address| *address == self.address) {
+            None if self.is_added => link.addresses.push(self.address),
+            Some(position) if !self.is_added => drop(link.addresses.remove(position)),
             _ => return false,
         }
         true
@@ -188,6 +211,7 @@ pub(crate) fn assemble(
             by_index.entry(message.header.index).or_default().push(network);
         }
     }
+
     links
         .into_iter()
         .filter_map(|message| {
@@ -217,9 +241,13 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
         vlan: None,
         lacks_ethernet: WITHOUT_ETHERNET.contains(&message.header.link_layer_type),
     };
+
     let mut name = None;
-    let is_in_other_netns =
-        message.attributes.iter().any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
+    let is_in_other_netns = message
+        .attributes
+        .iter()
+        .any(|attribute| matches!(attribute, LinkAttribute::LinkNetNsId(_)));
+
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::Link(parent) if !is_in_other_netns => link.parent = Some(*parent),
@@ -228,24 +256,12 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
             LinkAttribute::Group(group) => link.group = *group,
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::PropList(found) => {
-                link.other_names.extend(found.iter().filter_map(|it| match it {
+                link.other_names.extend(found.iter().filter_map(|property| match property {
                     Prop::AltIfName(name) => Some(name.clone()),
                     _ => None,
                 }));
             }
-            LinkAttribute::LinkInfo(infos) => {
-                for info in infos {
-                    match info {
-                        LinkInfo::Kind(kind) => link.kind = kind.to_string(),
-                        LinkInfo::Data(InfoData::Vlan(data)) => {
-                            link.vlan = data.iter().find_map(|it| {
-                                if let InfoVlan::Id(id) = it { Some(*id) } else { None }
-                            });
-                        }
-                        _ => {}
-                    }
-                }
-            }
+            LinkAttribute::LinkInfo(infos) => read_link_info(infos, &mut link),
             // Non-Ethernet addresses have other lengths and are ignored.
             LinkAttribute::Address(bytes) => {
                 link.mac = bytes.as_slice().try_into().map(Mac).unwrap_or_default();
@@ -254,6 +270,21 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
         }
     }
     Some((name?, link))
+}
+
+fn read_link_info(infos: &[LinkInfo], link: &mut Link) {
+    for info in infos {
+        match info {
+            LinkInfo::Kind(kind) => link.kind = kind.to_string(),
+            LinkInfo::Data(InfoData::Vlan(data)) => {
+                link.vlan = data.iter().find_map(|attribute| match attribute {
+                    InfoVlan::Id(id) => Some(*id),
+                    _ => None,
+                });
+            }
+            _ => {}
+        }
+    }
 }
 
 #[cfg(test)]

@@ -117,11 +117,13 @@ async fn follow_with(
     let events = Events::open(&GROUPS, buffer)?;
     let mut table = Table::default();
     table.set_targets(&wanted.borrow_and_update());
+
     let (hops, receiver) = watch::channel(Hops::new());
     let mut tracker =
         Tracker { table, hops, peers, buffer, refresh_at: Instant::now(), next: None };
     refresh(&mut tracker.table).await?;
     tracker.publish();
+
     tokio::spawn(tracker.run(events, wanted, delayed_interval(confirm)));
     Ok(receiver)
 }
@@ -146,9 +148,11 @@ impl Tracker {
         mut confirm: Interval,
     ) {
         let mut resolve = delayed_interval(RESOLVE_INTERVAL);
-        let mut everything = delayed_interval(RESYNC_INTERVAL);
-        let mut behind = delayed_interval(PMTU_POLL_INTERVAL);
-        let (mut confirmations, mut polls) = (0, 0);
+        let mut resync = delayed_interval(RESYNC_INTERVAL);
+        let mut poll_mtu = delayed_interval(PMTU_POLL_INTERVAL);
+        let mut confirmations = 0;
+        let mut polls = 0;
+
         loop {
             let pace = self.peers.pace.borrow().clone();
             tokio::select! {
@@ -167,13 +171,14 @@ impl Tracker {
                     confirmations += 1;
                     self.confirm(&pace, confirmations).await;
                 }
-                _ = everything.tick() => self.table.mark_all_dirty(),
-                _ = behind.tick() => {
+                _ = resync.tick() => self.table.mark_all_dirty(),
+                _ = poll_mtu.tick() => {
                     polls += 1;
                     self.table.dirty_routed(|target| is_due(target, polls, pace.factor(&target.address)));
                     continue;
                 }
             }
+
             self.publish();
             if !pace.pause().is_zero() {
                 sleep(pace.pause()).await;
@@ -200,10 +205,11 @@ impl Tracker {
             }
             next = events.try_next();
         }
+
         if !vanished.is_empty()
             && let Ok(query) = Query::open()
         {
-            for target in vanished.into_iter().filter(|it| !self.table.is_crowded(*it)) {
+            for target in vanished.into_iter().filter(|target| !self.table.is_crowded(*target)) {
                 resolve(&query, &self.table, target).await;
             }
         }
@@ -237,11 +243,12 @@ impl Tracker {
     /// Retries the next batch of unresolved neighbours.
     async fn resolve(&mut self) {
         let unresolved = self.table.unresolved();
-        let start = self.next.map_or(0, |next| unresolved.partition_point(|one| *one < next));
+        let start = self.next.map_or(0, |next| unresolved.partition_point(|target| *target < next));
         let count = unresolved.len().min(MAX_RESOLVE_BATCH);
-        let turn = unresolved.iter().cycle().skip(start).take(count).copied().collect();
+        let batch = unresolved.iter().cycle().skip(start).take(count).copied().collect();
         self.next = unresolved.get((start + count) % unresolved.len().max(1)).copied();
-        if let Err(error) = self.resolve_batch(turn).await {
+
+        if let Err(error) = self.resolve_batch(batch).await {
             debug!(%error, "failed to query unresolved neighbours");
         }
     }
@@ -312,7 +319,9 @@ impl Tracker {
 
 /// Looks up the route and neighbour entry of each dirty target.
 async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
-    let (query, mut asked) = (Query::open()?, 0);
+    let query = Query::open()?;
+    let mut resolutions = 0;
+
     for target in table.dirty_targets() {
         let path = match target.router_on {
             Some(interface) => Route::OnLink { interface },
@@ -322,20 +331,23 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
             table.record_lookup(target, path, Neighbour::Missing);
             continue;
         };
+
         let mut neighbour = query.neighbour(interface, target.address).await?;
-        let ask = neighbour.needs_resolution();
-        if let (Some(vanished), Neighbour::Incomplete | Neighbour::Missing) =
-            (table.vanished(target, interface), neighbour)
+        let needs_resolution = neighbour.needs_resolution();
+        if matches!(neighbour, Neighbour::Incomplete | Neighbour::Missing)
+            && let Some(vanished) = table.vanished(target, interface)
         {
             neighbour = vanished;
         }
         table.record_lookup(target, path, neighbour);
+
         let is_deferred = matches!(neighbour, Neighbour::Vanished(_)) && table.is_crowded(target);
-        if ask && !is_deferred && asked < MAX_RESOLVE_BURST {
-            asked += 1;
+        if needs_resolution && !is_deferred && resolutions < MAX_RESOLVE_BURST {
+            resolutions += 1;
             resolve(&query, table, target).await;
         }
     }
+
     table.drop_unused_routers();
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rtnetlink::packet_core::NLM_F_CREATE;
 use rtnetlink::packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+    NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
@@ -13,7 +13,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use tokio::time::sleep;
 
-use super::table::{Neighbour, Route};
+use super::table::{Neighbour, Route, neighbour_address};
 use crate::linux::netlink::{NetlinkError, Requests};
 
 /// An entry of the kernel's neighbour table.
@@ -67,29 +67,37 @@ pub(crate) async fn default_router(
     let mut request = RouteMessage::default();
     request.header.address_family = family(like);
     let routes = query.0.dump("list routes", RouteNetlinkMessage::GetRoute(request)).await?;
+
     // The kernel lists the routes of one prefix by ascending metric.
-    let router = routes.iter().find_map(|message| match message {
-        RouteNetlinkMessage::NewRoute(route) if route.header.destination_prefix_length == 0 => {
-            match read_route(route) {
-                Route::Via { gateway, interface: index, .. } if index == interface => Some(gateway),
-                _ => None,
-            }
-        }
-        _ => None,
-    });
-    let Some(router) = router else { return Ok(Vec::new()) };
+    let Some(router) = routes.iter().find_map(|route| default_gateway(route, interface)) else {
+        return Ok(Vec::new());
+    };
+
     let mut addresses = vec![router];
-    if let (IpAddr::V6(_), known @ Neighbour::Known(_)) =
-        (router, query.neighbour(interface, router).await?)
-    {
-        for entry in query.entries().await?.iter().filter(|entry| entry.interface == interface) {
-            addresses.extend(
-                (query.neighbour(interface, entry.address).await? == known)
-                    .then_some(entry.address),
-            );
+    let neighbour = query.neighbour(interface, router).await?;
+    if router.is_ipv6() && matches!(neighbour, Neighbour::Known(_)) {
+        for entry in query.entries().await? {
+            if entry.interface == interface
+                && query.neighbour(interface, entry.address).await? == neighbour
+            {
+                addresses.push(entry.address);
+            }
         }
     }
     Ok(addresses)
+}
+
+/// The gateway, if this is a default route through the interface.
+fn default_gateway(message: &RouteNetlinkMessage, interface: u32) -> Option<IpAddr> {
+    let RouteNetlinkMessage::NewRoute(route) = message else { return None };
+    if route.header.destination_prefix_length != 0 {
+        return None;
+    }
+
+    match read_route(route) {
+        Route::Via { gateway, interface: index, .. } if index == interface => Some(gateway),
+        _ => None,
+    }
 }
 
 pub(super) struct Query(Requests);
@@ -105,6 +113,7 @@ impl Query {
         message.header.address_family = family(address);
         message.header.destination_prefix_length = if address.is_ipv4() { 32 } else { 128 };
         message.attributes.push(RouteAttribute::Destination(address.into()));
+
         let action = format!("look up the route to {address}");
         match self.0.get(&action, RouteNetlinkMessage::GetRoute(message)).await {
             Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(read_route(&route)),
@@ -141,18 +150,19 @@ impl Query {
     /// Lists the unicast entries of the neighbour table.
     async fn entries(&self) -> Result<Vec<Entry>, NetlinkError> {
         let message = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-        let entries = self.0.dump("list neighbours", message).await?.into_iter().filter_map(|it| {
-            let RouteNetlinkMessage::NewNeighbour(entry) = it else { return None };
-            let address = entry.attributes.iter().find_map(|attribute| match attribute {
-                NeighbourAttribute::Destination(NeighbourAddress::Inet(it)) => Some((*it).into()),
-                NeighbourAttribute::Destination(NeighbourAddress::Inet6(it)) => Some((*it).into()),
-                _ => None,
-            })?;
-            let is_resolved = matches!(Neighbour::read(&entry), Neighbour::Known(_));
-            let is_unicast = entry.header.state != NeighbourState::Noarp;
-            is_unicast.then_some(Entry { interface: entry.header.ifindex, address, is_resolved })
-        });
-        Ok(entries.collect())
+        let messages = self.0.dump("list neighbours", message).await?;
+
+        let mut entries = Vec::new();
+        for message in messages {
+            if let RouteNetlinkMessage::NewNeighbour(entry) = message
+                && entry.header.state != NeighbourState::Noarp
+                && let Some(address) = neighbour_address(&entry)
+            {
+                let is_resolved = matches!(Neighbour::read(&entry), Neighbour::Known(_));
+                entries.push(Entry { interface: entry.header.ifindex, address, is_resolved });
+            }
+        }
+        Ok(entries)
     }
 
     /// Starts resolution as an outgoing packet would, creating the entry if needed (`NTF_USE`, `neigh_add` in
@@ -191,7 +201,9 @@ fn family(address: IpAddr) -> AddressFamily {
 }
 
 pub(super) fn read_route(route: &RouteMessage) -> Route {
-    let (mut oif, mut gateway, mut mtu) = (None, None, None);
+    let mut oif = None;
+    let mut gateway = None;
+    let mut mtu = None;
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => oif = Some(*index),
@@ -202,15 +214,15 @@ pub(super) fn read_route(route: &RouteMessage) -> Route {
             // A path MTU that the kernel has learnt appears as the route's MTU (`rt_fill_info` in
             // net/ipv4/route.c, `rt6_fill_node` in net/ipv6/route.c).
             RouteAttribute::Metrics(metrics) => {
-                let of = |metric: &RouteMetric| match metric {
+                mtu = metrics.iter().find_map(|metric| match metric {
                     RouteMetric::Mtu(mtu) if *mtu != 0 => Some(*mtu),
                     _ => None,
-                };
-                mtu = metrics.iter().find_map(of);
+                });
             }
             _ => {}
         }
     }
+
     match (route.header.kind, oif, gateway) {
         (RouteType::Local, ..) => Route::Here,
         (RouteType::Unicast, Some(interface), Some(gateway)) => {

@@ -14,39 +14,60 @@ type Links = BTreeMap<String, Link>;
 /// Makes them uplinks, with NAT from their own address: such backends may have a route to no other. Returns whether
 /// a later attempt could give a different result.
 pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
-    let uplinks = || config.interfaces().filter_map(|name| links.get(name));
-    let is_distant = |address: &IpAddr| {
-        !uplinks().flat_map(|link| &link.addresses).any(|net| net.contains(address))
-            && !config.peers().any(|it| {
-                it.addresses.contains(address) || it.pods.iter().any(|net| net.contains(address))
-            })
-    };
-    let balancers = config.load_balancers.iter().enumerate();
-    let balancers = balancers
-        .filter(|(_, it)| matches!(it.forwarding, Forwarding::Auto | Forwarding::Masquerade));
-    let backends = balancers.flat_map(|(index, it)| {
-        // Kubernetes names each backend's node, or has the host's API server.
-        let unplaced =
-            it.backends.iter().filter(|it| it.node.is_none() && config.local_server.is_none());
-        unplaced.map(move |it| (index, it.address))
-    });
-    let distant = Vec::from_iter(backends.filter(|(_, address)| is_distant(address)));
+    let distant = distant_backends(config, links);
     let others = Vec::from_iter(links.iter().filter(|(name, link)| {
-        config.interfaces().all(|it| it != *name) && leaves_host(link, links)
+        config.interfaces().all(|uplink| uplink != *name) && leaves_host(link, links)
     }));
+
     let mut needs_ports = config.features.host.has_auto_nat_ports;
-    for (index, backend) in distant.iter().filter(|_| !others.is_empty()) {
-        let Some(name) = link_to(*backend, &others) else { continue };
-        if !config.uplinks.contains(name) {
-            config.uplinks.push(name.clone());
+    for &(index, backend) in &distant {
+        if !others.is_empty()
+            && let Some(name) = link_to(backend, &others)
+        {
+            if !config.uplinks.contains(name) {
+                config.uplinks.push(name.clone());
+            }
+            config.load_balancers[index].nat_source = NatSource::Node;
+            needs_ports = true;
         }
-        (config.load_balancers[*index].nat_source, needs_ports) = (NatSource::Node, true);
     }
+
     if needs_ports && config.nat_ports.is_none() {
         config.nat_ports = Some(auto_range());
         Arc::make_mut(&mut config.features).host.has_auto_nat_ports = true;
     }
     !distant.is_empty()
+}
+
+/// The backends that may lie behind another interface, each with the index of its load balancer.
+fn distant_backends(config: &Config, links: &Links) -> Vec<(usize, IpAddr)> {
+    let mut distant = Vec::new();
+    for (index, balancer) in config.load_balancers.iter().enumerate() {
+        if !matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Masquerade) {
+            continue;
+        }
+
+        for backend in balancer.backends.iter() {
+            // Kubernetes names each backend's node, or has the host's API server.
+            let is_placed = backend.node.is_some() || config.local_server.is_some();
+            if !is_placed && !is_near(backend.address, config, links) {
+                distant.push((index, backend.address));
+            }
+        }
+    }
+    distant
+}
+
+/// Whether an address is in an uplink's subnet, or belongs to a peer or its Pods.
+fn is_near(address: IpAddr, config: &Config, links: &Links) -> bool {
+    let uplinks = config.interfaces().filter_map(|name| links.get(name));
+    if uplinks.flat_map(|link| &link.addresses).any(|net| net.contains(&address)) {
+        return true;
+    }
+
+    config.peers().any(|peer| {
+        peer.addresses.contains(&address) || peer.pods.iter().any(|net| net.contains(&address))
+    })
 }
 
 /// Retains what [`add_backend_links`] has added to the previous file, since removed backends keep their connections.
@@ -100,8 +121,8 @@ fn leaves_host(link: &Link, links: &Links) -> bool {
     match link.kind.as_str() {
         "bridge" => ports.any(|port| !["veth", "tun", "dummy"].contains(&port.kind.as_str())),
         // A host that is a container has a subnet on its veth.
-        "veth" => link.addresses.iter().any(|it| {
-            !crate::config::is_link_local(it.addr()) && it.prefix_len() + 2 < it.max_prefix_len()
+        "veth" => link.addresses.iter().any(|net| {
+            !crate::config::is_link_local(net.addr()) && net.prefix_len() + 2 < net.max_prefix_len()
         }),
         _ => link.mac != Mac::default() && link.kind != "dummy",
     }

@@ -18,25 +18,26 @@ pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
         new.features.host.has_privileged_commands == old.features.host.has_privileged_commands,
         "privilegedCommands: changing this requires a restart"
     );
+
     // With discovery, peers advertise their own addresses, so those may change.
     let elects = matches!(&new.election, Election::Quorum(quorum) if !quorum.discovered);
     anyhow::ensure!(
         !elects || new.local_peer == old.local_peer,
         "localPeer: changing a quorum member requires a restart"
     );
+
+    let replicates_flows = new.election.vrrp().is_some_and(|vrrp| vrrp.secret.is_some());
     anyhow::ensure!(
-        new.election.vrrp().is_none_or(|vrrp| vrrp.secret.is_none())
-            || new.local_peer == old.local_peer,
+        !replicates_flows || new.local_peer == old.local_peer,
         "localPeer: changing a host that replicates flows requires a restart"
     );
+
     anyhow::ensure!(
-        !elects
-            || new.remote_peers.iter().all(|peer| old.remote_peers.iter().all(|it| {
-                it.id != peer.id || (&it.addresses, it.port) == (&peer.addresses, peer.port)
-            })),
+        !elects || !has_moved_peer(new, old),
         "remotePeers: changing a quorum member's address or port requires a restart of that \
          host; the others then learn the new values from it"
     );
+
     for (what, new, old) in [
         ("frontends", new.limits.frontends, old.limits.frontends),
         ("backends", new.limits.backends, old.limits.backends),
@@ -49,4 +50,12 @@ pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+/// Whether a remote peer has kept its id, but not its addresses or port.
+fn has_moved_peer(new: &Config, old: &Config) -> bool {
+    new.remote_peers.iter().any(|peer| {
+        let mut earlier = old.remote_peers.iter().filter(|before| before.id == peer.id);
+        earlier.any(|before| before.addresses != peer.addresses || before.port != peer.port)
+    })
 }

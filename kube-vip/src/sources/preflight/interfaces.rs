@@ -10,14 +10,14 @@ use crate::view::Link;
 
 /// Replaces alternative interface names (altnames) in the configuration with primary names.
 pub(crate) fn use_primary_names(config: &mut Config, links: &BTreeMap<String, Link>) {
-    let first = |name: &String| primary_name(name, links).unwrap_or(name).clone();
+    let primary = |name: &String| primary_name(name, links).unwrap_or(name).clone();
     config.vips.set_interfaces(|_, interface| match interface {
-        VipInterface::Named(name) => Some(VipInterface::Named(first(name))),
+        VipInterface::Named(name) => Some(VipInterface::Named(primary(name))),
         other => Some(other.clone()),
     });
-    config.interface = first(&config.interface);
+    config.interface = primary(&config.interface);
     config.uplinks =
-        config.uplinks.iter().map(first).filter(|it| *it != config.interface).collect();
+        config.uplinks.iter().map(primary).filter(|name| *name != config.interface).collect();
 }
 
 /// Retains the previous configuration's uplinks while they exist, because removing one may require reattaching the
@@ -25,10 +25,9 @@ pub(crate) fn use_primary_names(config: &mut Config, links: &BTreeMap<String, Li
 pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMap<String, Link>) {
     // A VLAN link that this agent has created is deleted with its last Service.
     let created = LinkGroups::of(&config.instance).vlan;
-    for name in
-        before.uplinks.iter().filter(|name| links.get(*name).is_some_and(|it| it.group != created))
-    {
-        if !config.uplinks.contains(name) {
+    for name in &before.uplinks {
+        let is_lasting = links.get(name).is_some_and(|link| link.group != created);
+        if is_lasting && !config.uplinks.contains(name) {
             config.uplinks.push(name.clone());
         }
     }
@@ -41,19 +40,18 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
         let found = match wanted {
             VipInterface::Named(name) => match config.network.vlans.get(name) {
                 Some(vlan) => by_vlan(name, vlan, links),
-                None if links.get(name).is_some_and(|it| it.group == macvlans) => {
+                None if links.get(name).is_some_and(|link| link.group == macvlans) => {
                     Err(not_on_this_node(format!(
                         "{name} is the macvlan of a DHCP Service; name the interface below it"
                     )))
                 }
-                None => by_name(vip, name.clone(), links).map_err(not_on_this_node),
+                None => by_name(vip, name, links),
             },
-            VipInterface::Auto => by_network(vip, links, None).map_err(not_on_this_node),
-            VipInterface::OneOf(names) => {
-                by_network(vip, links, Some(names)).map_err(not_on_this_node)
-            }
+            VipInterface::Auto => by_network(vip, links, None),
+            VipInterface::OneOf(names) => by_network(vip, links, Some(names)),
             VipInterface::Missing => return None,
         };
+
         match found {
             Ok(name) if name == config.interface => None,
             Ok(name) => {
@@ -63,8 +61,11 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
                 Some(VipInterface::Named(name))
             }
             Err(condition) => {
-                let services = config.services.values_mut().filter(|it| it.vips.contains(&vip));
-                services.for_each(|it| Arc::make_mut(it).troubles.push(condition.clone()));
+                for service in
+                    config.services.values_mut().filter(|service| service.vips.contains(&vip))
+                {
+                    Arc::make_mut(service).troubles.push(condition.clone());
+                }
                 Some(VipInterface::Missing)
             }
         }
@@ -79,8 +80,9 @@ pub(crate) fn primary_name<'a>(
     if links.contains_key(name) {
         return None;
     }
-    let (first, _) = links.iter().find(|(_, link)| link.other_names.iter().any(|it| it == name))?;
-    Some(first)
+    let (primary, _) =
+        links.iter().find(|(_, link)| link.other_names.iter().any(|other| other == name))?;
+    Some(primary)
 }
 
 fn not_on_this_node(text: String) -> ServiceCondition {
@@ -96,13 +98,14 @@ fn by_vlan(
     let lower = lower.ok_or_else(|| {
         not_on_this_node(format!("cannot create {name}: {}", missing_interface(parent, links)))
     })?;
+
     match links.get(name) {
         None => Err(ServiceCondition {
             reason: "LinkPending",
             text: format!("waiting for {name} to be created"),
             waits: true,
         }),
-        Some(link) if (link.vlan, link.parent) == (Some(*id), Some(lower.index)) => {
+        Some(link) if link.vlan == Some(*id) && link.parent == Some(lower.index) => {
             Ok(name.to_owned())
         }
         Some(_) => Err(not_on_this_node(format!(
@@ -111,12 +114,19 @@ fn by_vlan(
     }
 }
 
-fn by_name(vip: IpAddr, name: String, links: &BTreeMap<String, Link>) -> Result<String, String> {
-    let obstacle = match links.get(&name) {
-        None => Some(missing_interface(&name, links)),
-        Some(link) => interface_error(&name, link, links),
+fn by_name(
+    vip: IpAddr,
+    name: &str,
+    links: &BTreeMap<String, Link>,
+) -> Result<String, ServiceCondition> {
+    let error = match links.get(name) {
+        None => Some(missing_interface(name, links)),
+        Some(link) => interface_error(name, link, links),
     };
-    obstacle.map_or(Ok(name), |why| Err(format!("cannot assign {vip} on this node: {why}")))
+    match error {
+        Some(error) => Err(not_on_this_node(format!("cannot assign {vip} on this node: {error}"))),
+        None => Ok(name.to_owned()),
+    }
 }
 
 /// The allowed interface with the longest prefix that contains `vip`.
@@ -124,24 +134,27 @@ fn by_network(
     vip: IpAddr,
     links: &BTreeMap<String, Link>,
     allowed: Option<&[String]>,
-) -> Result<String, String> {
-    let networks = || {
-        let links = links.iter().filter(|(name, _)| allowed.is_none_or(|it| it.contains(name)));
-        let all = links.flat_map(|(name, link)| link.addresses.iter().map(move |it| (name, it)));
-        all.filter(|(_, net)| is_network(net))
-    };
-    let around = networks().filter(|(_, net)| net.contains(&vip));
+) -> Result<String, ServiceCondition> {
+    let networks = links
+        .iter()
+        .filter(|(name, _)| allowed.is_none_or(|allowed| allowed.contains(name)))
+        .flat_map(|(name, link)| link.addresses.iter().map(move |net| (name, net)))
+        .filter(|(_, net)| is_network(net));
+
+    let around = networks.clone().filter(|(_, net)| net.contains(&vip));
     if let Some((name, _)) = around.max_by_key(|(_, net)| net.prefix_len()) {
         return Ok(name.clone());
     }
-    let same = networks().filter(|(_, net)| net.addr().is_ipv4() == vip.is_ipv4());
-    let known: Vec<String> = same.map(|(name, net)| format!("{name} {}", net.trunc())).collect();
+
+    let of_family = networks.filter(|(_, net)| net.addr().is_ipv4() == vip.is_ipv4());
+    let known: Vec<String> =
+        of_family.map(|(name, net)| format!("{name} {}", net.trunc())).collect();
     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-    Err(format!(
+    Err(not_on_this_node(format!(
         "no Service interface of this node has a subnet that contains {vip} (subnets: \
          {known}); use an address in one of them, or set the annotation \
          kube-vip.io/serviceInterface"
-    ))
+    )))
 }
 
 #[cfg(test)]

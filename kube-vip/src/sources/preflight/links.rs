@@ -19,77 +19,132 @@ const KUBE_IPVS: &str = "kube-ipvs0";
 /// Validates the host-dependent settings and returns all problems in one error. VIPs left by a killed agent are
 /// accepted.
 pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(), ConfigError> {
-    let mut problems = Vec::new();
-    let mut refuse = |path: &str, message: String| {
-        problems.push(Problem { origin: None, line: None, path: path.to_owned(), message });
-    };
-    // VIPs with their own interface belong to Services, which are validated individually.
-    let on_first =
-        config.vips.iter().filter(|(_, vip)| vip.interface.is_none() && !vip.is_routed());
-    match links.get(&config.interface) {
-        None => refuse("interface", missing_interface(&config.interface, links)),
-        Some(link) => {
-            if let Some(message) = interface_error(&config.interface, link, links) {
-                refuse("interface", message);
-            }
-            for (vip, _) in on_first.clone() {
-                if let Some(message) = vip_on_interface(*vip, &config.interface, config, link) {
-                    refuse("vip", message);
-                }
-            }
-        }
+    let mut validator = Validator { config, links, problems: Vec::new() };
+    validator.check_interface();
+    validator.check_uplinks();
+    validator.check_vips();
+    validator.check_local_peer();
+    validator.check_balancer_files();
+    validator.check_routes();
+    for message in super::vrrp::errors(config, links) {
+        validator.refuse("vrrp", message);
     }
-    for name in &config.uplinks {
-        let message = match links.get(name) {
-            None => Some(missing_interface(name, links)),
-            Some(link) if link.lacks_ethernet => None,
-            Some(link) => interface_error(name, link, links),
-        };
-        if let Some(message) = message {
-            refuse("uplinks", message);
-        }
-    }
-    for (vip, _) in on_first.filter(|(_, vip)| vip.macvlan.is_none()) {
-        if let Some(message) = vip_elsewhere(*vip, &config.interface, links) {
-            refuse("vip", message);
-        }
-    }
-    for (vip, _) in config.vips.iter().filter(|(_, vip)| vip.is_routed()) {
-        if let Some(message) = host_address_conflict(*vip, config, links) {
-            refuse("vip", message);
-        }
-    }
-    for address in &config.local_peer.addresses {
-        if !links.values().any(|link| has_address(link, *address)) {
-            refuse("localPeer.address", non_local_address_error(*address, config, links));
-        }
-    }
-    for (name, check) in config.health_checks() {
-        if let Some(Test::Command(command)) = check.test()
-            && let Err(error) = root_owned::program(&command.program)
-        {
-            refuse("loadBalancers", format!("healthCheck.command of {name:?}: {error}"));
-        }
-        if let Some(Trust::CaFile(file)) = check.trust()
-            && let Err(error) = check_ca_file(file)
-        {
-            refuse("loadBalancers", format!("healthCheck.caFile of {name:?}: {error}"));
-        }
-    }
-    for HttpBalancer { name, trust, .. } in &config.http_balancers {
-        if let Some(Trust::CaFile(file)) = trust
-            && let Err(error) = check_ca_file(file)
-        {
-            refuse("loadBalancers", format!("caFile of {name:?}: {error}"));
-        }
-    }
-    for name in config.features.host.routes.iter().filter_map(|route| route.interface.as_ref()) {
-        if !links.contains_key(super::primary_name(name, links).unwrap_or(name)) {
-            refuse("routes", missing_interface(name, links));
-        }
-    }
-    super::vrrp::errors(config, links).into_iter().for_each(|message| refuse("vrrp", message));
+
+    let problems = validator.problems;
     if problems.is_empty() { Ok(()) } else { Err(ConfigError::new("", problems)) }
+}
+
+struct Validator<'a> {
+    config: &'a Config,
+    links: &'a BTreeMap<String, Link>,
+    problems: Vec<Problem>,
+}
+
+impl Validator<'_> {
+    fn refuse(&mut self, path: &str, message: String) {
+        self.problems.push(Problem { origin: None, line: None, path: path.to_owned(), message });
+    }
+
+    /// Checks the first uplink, and that it can carry its VIPs.
+    fn check_interface(&mut self) {
+        let Self { config, links, .. } = *self;
+        let name = &config.interface;
+        let Some(link) = links.get(name) else {
+            self.refuse("interface", missing_interface(name, links));
+            return;
+        };
+
+        if let Some(message) = interface_error(name, link, links) {
+            self.refuse("interface", message);
+        }
+        for (address, _) in config.vips.iter().filter(|(_, vip)| is_on_first_uplink(vip)) {
+            if let Some(message) = vip_on_interface(*address, name, config, link) {
+                self.refuse("vip", message);
+            }
+        }
+    }
+
+    fn check_uplinks(&mut self) {
+        let Self { config, links, .. } = *self;
+        for name in &config.uplinks {
+            let message = match links.get(name) {
+                None => Some(missing_interface(name, links)),
+                Some(link) if link.lacks_ethernet => None,
+                Some(link) => interface_error(name, link, links),
+            };
+            if let Some(message) = message {
+                self.refuse("uplinks", message);
+            }
+        }
+    }
+
+    /// Checks that the host does not use the VIPs for something else.
+    fn check_vips(&mut self) {
+        let Self { config, links, .. } = *self;
+        for (address, vip) in config.vips.iter() {
+            if is_on_first_uplink(vip)
+                && vip.macvlan.is_none()
+                && let Some(message) = vip_elsewhere(*address, &config.interface, links)
+            {
+                self.refuse("vip", message);
+            }
+        }
+
+        for (address, _) in config.vips.iter().filter(|(_, vip)| vip.is_routed()) {
+            if let Some(message) = host_address_conflict(*address, config, links) {
+                self.refuse("vip", message);
+            }
+        }
+    }
+
+    fn check_local_peer(&mut self) {
+        let Self { config, links, .. } = *self;
+        for address in &config.local_peer.addresses {
+            if !links.values().any(|link| has_address(link, *address)) {
+                self.refuse("localPeer.address", non_local_address_error(*address, config, links));
+            }
+        }
+    }
+
+    /// Checks the programs and CA files that load balancers name.
+    fn check_balancer_files(&mut self) {
+        let config = self.config;
+        for (name, check) in config.health_checks() {
+            if let Some(Test::Command(command)) = check.test()
+                && let Err(error) = root_owned::program(&command.program)
+            {
+                self.refuse("loadBalancers", format!("healthCheck.command of {name:?}: {error}"));
+            }
+            if let Some(Trust::CaFile(file)) = check.trust()
+                && let Err(error) = check_ca_file(file)
+            {
+                self.refuse("loadBalancers", format!("healthCheck.caFile of {name:?}: {error}"));
+            }
+        }
+
+        for HttpBalancer { name, trust, .. } in &config.http_balancers {
+            if let Some(Trust::CaFile(file)) = trust
+                && let Err(error) = check_ca_file(file)
+            {
+                self.refuse("loadBalancers", format!("caFile of {name:?}: {error}"));
+            }
+        }
+    }
+
+    fn check_routes(&mut self) {
+        let Self { config, links, .. } = *self;
+        for name in config.features.host.routes.iter().filter_map(|route| route.interface.as_ref())
+        {
+            if !links.contains_key(super::primary_name(name, links).unwrap_or(name)) {
+                self.refuse("routes", missing_interface(name, links));
+            }
+        }
+    }
+}
+
+/// VIPs with their own interface belong to Services, which are validated individually.
+fn is_on_first_uplink(vip: &Vip) -> bool {
+    vip.interface.is_none() && !vip.is_routed()
 }
 
 fn has_address(link: &Link, address: IpAddr) -> bool {
@@ -113,6 +168,7 @@ pub(super) fn interface_error(
     if link.mac != Mac::default() {
         return None;
     }
+
     let loopback =
         !link.addresses.is_empty() && link.addresses.iter().all(|net| net.addr().is_loopback());
     let what = if loopback { "is the loopback" } else { "has no hardware address" };
@@ -132,14 +188,24 @@ pub(crate) fn vip_error(
     let Some(interface) = config.interface_of(&vip) else {
         return vip_elsewhere(vip, "", links);
     };
-    let on_interface = links.get(interface).and_then(|link| match *interface == config.interface {
-        true => vip_on_interface(vip, interface, config, link),
+
+    let on_interface = match links.get(interface) {
+        Some(link) if *interface == config.interface => {
+            vip_on_interface(vip, interface, config, link)
+        }
         // An interface for Services alone often has no address; replies leave by the host's routes.
-        false => host_address_conflict_on(vip, interface, link),
-    });
+        Some(link) => host_address_conflict_on(vip, interface, link),
+        None => None,
+    };
+    if on_interface.is_some() {
+        return on_interface;
+    }
+
     // A leased VIP may be on another link: the address driver moves it to its macvlan, or that link is deleted.
-    let has_macvlan = config.vips.macvlan(&vip).is_some();
-    on_interface.or_else(|| vip_elsewhere(vip, interface, links).filter(|_| !has_macvlan))
+    if config.vips.macvlan(&vip).is_some() {
+        return None;
+    }
+    vip_elsewhere(vip, interface, links)
 }
 
 /// Checks that the interface has its own address of the VIP's family, and that the VIP is not that address.
@@ -147,26 +213,25 @@ fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Op
     if let Some(message) = host_address_conflict_on(vip, name, link) {
         return Some(message);
     }
-    let of_family = |net: &&IpNet| {
-        let address = net.addr();
-        let global = match address {
-            IpAddr::V4(v4) => !v4.is_link_local(),
-            IpAddr::V6(_) => true,
-        };
-        address.is_ipv4() == vip.is_ipv4()
-            && !address.is_loopback()
-            // Ignore VIPs that are already assigned, which are always /32 or /128.
-            && !(is_host_net(net) && config.vips.contains(&address))
-            && global
-    };
-    if link.addresses.iter().any(|net| of_family(&net)) {
+
+    let mut of_family = link.addresses.iter().filter(|net| net.addr().is_ipv4() == vip.is_ipv4());
+    if of_family.any(|net| is_own_address(net, config)) {
         return None;
     }
+
     let family = if vip.is_ipv4() { "IPv4" } else { "IPv6" };
     Some(format!(
         "cannot assign {vip} to {name}, which has no {family} address of its own; add one, or \
          remove the VIP"
     ))
+}
+
+fn is_own_address(net: &IpNet, config: &Config) -> bool {
+    let address = net.addr();
+    let is_ipv4_link_local = matches!(address, IpAddr::V4(v4) if v4.is_link_local());
+    // Ignore VIPs that are already assigned, which are always /32 or /128.
+    let is_vip = is_host_net(net) && config.vips.contains(&address);
+    !address.is_loopback() && !is_ipv4_link_local && !is_vip
 }
 
 /// Checks that a routed VIP is not a regular address of this host. It may already be on any device as /32 or /128.
@@ -177,7 +242,7 @@ fn host_address_conflict(
 ) -> Option<String> {
     // Go kube-vip leaves the VIP on its WireGuard device, with the network's prefix.
     let mut links =
-        links.iter().filter(|(_, it)| config.wireguard.is_none() || it.kind != "wireguard");
+        links.iter().filter(|(_, link)| config.wireguard.is_none() || link.kind != "wireguard");
     links.find_map(|(name, link)| host_address_conflict_on(vip, name, link))
 }
 
@@ -215,6 +280,7 @@ fn non_local_address_error(
         .filter(|own| !own.is_loopback() && !is_link_local(*own) && !config.vips.contains(own))
         .map(|own| own.to_string());
     let own = list(own);
+
     // The usual cause is a configuration file copied from another host.
     let copied = config.remote_peers.iter().find(|peer| {
         peer.addresses.iter().any(|address| links.values().any(|link| has_address(link, *address)))

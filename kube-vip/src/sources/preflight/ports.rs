@@ -31,37 +31,42 @@ fn choose_range(ephemeral: PortRange) -> PortRange {
 }
 
 fn check(config: &Config, local: Option<PortRange>, reserved: &Ports) -> Result<(), ConfigError> {
-    let problem = |message| {
-        let path = "natPorts".to_owned();
-        Err(ConfigError::new("", vec![Problem { origin: None, line: None, path, message }]))
-    };
     if config.features.host.has_auto_nat_ports {
         return Ok(());
     }
 
     // A routed node uses default NAT ports, so a wide ephemeral range must not prevent it from starting.
-    let Some(wanted) = config.nat_ports.filter(|_| config.routing.is_none()) else { return Ok(()) };
+    if config.routing.is_some() {
+        return Ok(());
+    }
+    let Some(wanted) = config.nat_ports else { return Ok(()) };
+
     let balanced = config.load_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
     let proxied = config.http_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
     let mut own = balanced.chain(proxied).filter(|(on_vip, ..)| !on_vip);
     if let Some((_, port, name)) = own.find(|(_, port, _)| wanted.contains(*port)) {
-        return problem(format!(
+        return Err(invalid_nat_ports(format!(
             "{port} is a port of load balancer {name:?} on the hosts' own addresses; use a \
              range that excludes it"
-        ));
+        )));
     }
+
     let Some(local) = local else { return Ok(()) };
-    let in_use = (wanted.first.max(local.first)..=wanted.last.min(local.last))
-        .find(|port| !reserved.contains(*port));
-    match in_use {
-        None => Ok(()),
-        Some(port) => problem(format!(
+    let mut overlap = wanted.first.max(local.first)..=wanted.last.min(local.last);
+    if let Some(port) = overlap.find(|port| !reserved.contains(*port)) {
+        return Err(invalid_nat_ports(format!(
             "{}-{} overlaps the ephemeral port range ({}-{}, net.ipv4.ip_local_port_range) at \
              port {port}; use another range, or reserve this one: sysctl \
              net.ipv4.ip_local_reserved_ports={}-{}",
             wanted.first, wanted.last, local.first, local.last, wanted.first, wanted.last
-        )),
+        )));
     }
+    Ok(())
+}
+
+fn invalid_nat_ports(message: String) -> ConfigError {
+    let path = "natPorts".to_owned();
+    ConfigError::new("", vec![Problem { origin: None, line: None, path, message }])
 }
 
 #[cfg(test)]

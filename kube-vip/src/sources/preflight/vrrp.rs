@@ -12,31 +12,33 @@ use crate::view::Link;
 pub(super) fn errors(config: &Config, links: &BTreeMap<String, Link>) -> Vec<String> {
     let mut errors = Vec::new();
     for group in config.election.vrrp_groups() {
-        let is_missing =
-            |name: &&String| !links.contains_key(*name) && primary_name(name, links).is_none();
-        errors.extend(
-            group.interface.iter().filter(is_missing).map(|name| missing_interface(name, links)),
-        );
+        if let Some(name) = &group.interface
+            && !links.contains_key(name)
+            && primary_name(name, links).is_none()
+        {
+            errors.push(missing_interface(name, links));
+        }
         if let Some(source) = group.source
             && !links.values().flat_map(|link| &link.addresses).any(|net| net.addr() == source)
         {
             errors.push(format!("source {source} is not an address of this host"));
         }
+
         let elsewhere =
             group.vips.iter().filter(|vip| config.interface_of(vip) != Some(&config.interface));
         errors.extend(elsewhere.filter_map(|vip| vip_error(*vip, config, links)));
-        errors.extend(
-            group.commands().filter_map(|command| root_owned::program(&command.program).err()),
-        );
+        for command in group.commands() {
+            if let Err(error) = root_owned::program(&command.program) {
+                errors.push(error);
+            }
+        }
+
         for tracker in &group.track {
             if let Tracked::Server(_, check) = &tracker.target
                 && let Some(Trust::CaFile(file)) = check.trust()
+                && let Err(error) = check_ca_file(file)
             {
-                errors.extend(
-                    check_ca_file(file)
-                        .err()
-                        .map(|error| format!("caFile of {:?}: {error}", tracker.name)),
-                );
+                errors.push(format!("caFile of {:?}: {error}", tracker.name));
             }
         }
     }

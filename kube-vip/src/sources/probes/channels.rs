@@ -35,13 +35,13 @@ impl Channels {
         Self { links, hops, pings: [None, None], solicitor: Solicitor::default(), token }
     }
 
-    pub(super) fn open_ping(&mut self, v4: bool) {
-        let slot = &mut self.pings[usize::from(v4)];
+    pub(super) fn open_ping(&mut self, is_ipv4: bool) {
+        let slot = &mut self.pings[usize::from(is_ipv4)];
         if slot.is_some() {
             return;
         }
 
-        match EchoSocket::open(v4) {
+        match EchoSocket::open(is_ipv4) {
             Ok(socket) => *slot = Some(socket),
             Err(error) => warn!(%error, "failed to open an ICMP socket; failover is slower"),
         }

@@ -10,6 +10,7 @@ use nix::sys::socket::{SockaddrStorage, recvfrom, setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
+use super::inbox::ip_of;
 use super::sockets::SEND_BUFFER;
 use crate::linux::poll::poll;
 use crate::linux::{boot_time, frames};
@@ -19,29 +20,33 @@ const LENGTH: usize = 24;
 
 pub(super) struct EchoSocket {
     socket: AsyncFd<Socket>,
-    v4: bool,
+    is_ipv4: bool,
     /// Unknown to hosts that do not see the requests. Its first bytes are also the identifier.
     token: [u8; 8],
 }
 
 impl EchoSocket {
-    pub(super) fn open(v4: bool) -> io::Result<Self> {
-        let (domain, protocol) =
-            if v4 { (Domain::IPV4, Protocol::ICMPV4) } else { (Domain::IPV6, Protocol::ICMPV6) };
+    pub(super) fn open(is_ipv4: bool) -> io::Result<Self> {
+        let (domain, protocol) = if is_ipv4 {
+            (Domain::IPV4, Protocol::ICMPV4)
+        } else {
+            (Domain::IPV6, Protocol::ICMPV6)
+        };
         let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
-        socket.attach_filter(&replies(v4))?;
+        socket.attach_filter(&replies(is_ipv4))?;
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
         let token = RandomState::new().hash_one(()).to_ne_bytes();
-        Ok(Self { socket: poll(socket)?, v4, token })
+        Ok(Self { socket: poll(socket)?, is_ipv4, token })
     }
 
     /// A send error shows up as an unanswered probe.
     pub(super) fn send(&self, to: IpAddr) {
         let [first, second, ..] = self.token;
-        let header = [if self.v4 { 8 } else { 128 }, 0, 0, 0, first, second, 0, 0];
+        let header = [if self.is_ipv4 { 8 } else { 128 }, 0, 0, 0, first, second, 0, 0];
         let mut request = [header, self.token, boot_time().to_be_bytes()].concat();
+
         // The kernel computes the ICMPv6 checksum (RFC 3542 §3.1).
-        if self.v4 {
+        if self.is_ipv4 {
             let checksum = frames::internet_checksum(&[&request]);
             request[2..4].copy_from_slice(&checksum.to_ne_bytes());
         }
@@ -61,13 +66,14 @@ impl EchoSocket {
         loop {
             let (length, from) =
                 recvfrom::<SockaddrStorage>(self.socket.as_raw_fd(), &mut buffer).ok()?;
-            let reply = buffer.get(..length).and_then(<[u8]>::last_chunk::<LENGTH>);
-            let Some([_, token, sent]) = reply.map(|reply| reply.as_chunks().0) else { continue };
-            let from = from.and_then(|from| match self.v4 {
-                true => Some(IpAddr::from(from.as_sockaddr_in()?.ip())),
-                false => Some(from.as_sockaddr_in6()?.ip().into()),
-            });
-            if let Some(from) = from.filter(|_| *token == self.token) {
+            let Some(reply) = buffer.get(..length).and_then(<[u8]>::last_chunk::<LENGTH>) else {
+                continue;
+            };
+            let ([_, token, sent], _) = reply.as_chunks::<8>() else { continue };
+
+            if *token == self.token
+                && let Some(from) = from.as_ref().and_then(ip_of)
+            {
                 let round_trip = boot_time().saturating_sub(u64::from_be_bytes(*sent));
                 return Some((from, Duration::from_nanos(round_trip)));
             }
@@ -76,16 +82,16 @@ impl EchoSocket {
 }
 
 /// Classic BPF that passes only echo replies. An IPv4 socket sees the IP header too (raw(7)).
-fn replies(v4: bool) -> [SockFilter; 5] {
+fn replies(is_ipv4: bool) -> [SockFilter; 5] {
     const HEADER_LENGTH: u16 = 0xb1; // BPF_LDX | BPF_B | BPF_MSH
     const ZERO: u16 = 0x01; // BPF_LDX | BPF_IMM
     const BYTE: u16 = 0x50; // BPF_LD | BPF_B | BPF_IND
     const IS: u16 = 0x15; // BPF_JMP | BPF_JEQ | BPF_K
     const RETURN: u16 = 0x06; // BPF_RET | BPF_K
     [
-        SockFilter::new(if v4 { HEADER_LENGTH } else { ZERO }, 0, 0, 0),
+        SockFilter::new(if is_ipv4 { HEADER_LENGTH } else { ZERO }, 0, 0, 0),
         SockFilter::new(BYTE, 0, 0, 0),
-        SockFilter::new(IS, 0, 1, if v4 { 0 } else { 129 }),
+        SockFilter::new(IS, 0, 1, if is_ipv4 { 0 } else { 129 }),
         SockFilter::new(RETURN, 0, 0, u32::MAX),
         SockFilter::new(RETURN, 0, 0, 0),
     ]

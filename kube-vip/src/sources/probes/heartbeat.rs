@@ -134,7 +134,7 @@ impl Heartbeat {
 
     /// To be called when a probe is due. `last_message` is when the host's agent was last heard.
     pub(super) fn poll(&mut self, now: Instant, last_message: Option<Instant>) -> Probes {
-        self.judge(now, last_message);
+        self.update_state(now, last_message);
         self.due = now + self.timeout();
 
         let channels: &[Channel] = match (self.state, self.unanswered, self.channel) {
@@ -142,17 +142,18 @@ impl Heartbeat {
             (State::Up, 0, Channel::DataPlane) => &[Channel::DataPlane],
             _ => &[Channel::Ping, Channel::DataPlane],
         };
-        let needs_confirmation = match self.state {
-            _ if self.confirmation == Confirmation::Answered => false,
+        let is_suspect = match self.state {
             State::Late | State::NeverAnswered => CONFIRM_AFTER.contains(&self.unanswered),
-            state => state == State::Missing,
+            State::Missing => true,
+            _ => false,
         };
+        let needs_confirmation = is_suspect && self.confirmation != Confirmation::Answered;
 
         self.unanswered = self.unanswered.saturating_add(1);
         Probes { channels, needs_confirmation }
     }
 
-    fn judge(&mut self, now: Instant, last_message: Option<Instant>) {
+    fn update_state(&mut self, now: Instant, last_message: Option<Instant>) {
         match self.state {
             State::NeverAnswered
                 if self.unanswered >= MISSED_BEATS && self.confirmation == Confirmation::Asked =>
@@ -231,7 +232,8 @@ impl Heartbeat {
         self.confirmation = Confirmation::NotAsked;
 
         let Rate { interval, is_aligned, .. } = self.rate;
-        self.due = now + if self.state == State::Up { interval } else { interval.max(ROUND) };
+        let interval = if self.state == State::Up { interval } else { interval.max(ROUND) };
+        self.due = now + interval;
         if is_aligned {
             self.due = beat::floor(self.due);
         }

@@ -47,7 +47,10 @@ impl Hysteresis {
         let since = *self.passing_since.get_or_insert(now);
         match self.state {
             PathState::Blocked if now - since < self.hold => {}
-            PathState::Blocked => (self.state, self.reopened) = (PathState::Open, Some(now)),
+            PathState::Blocked => {
+                self.state = PathState::Open;
+                self.reopened = Some(now);
+            }
             PathState::Unknown | PathState::Open => self.state = PathState::Open,
         }
     }
@@ -58,6 +61,7 @@ impl Hysteresis {
         if self.losses > 1 {
             self.passing_since = None;
         }
+
         if self.losses >= limit && self.state != PathState::Blocked {
             let is_relapse = self.reopened.is_some_and(|at| now - at < MAX_HOLD);
             self.hold =

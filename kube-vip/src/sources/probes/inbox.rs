@@ -66,6 +66,7 @@ impl Inbox {
         if let Some(received) = state.messages.pop_front() {
             return Poll::Ready(received);
         }
+
         let mut bytes = [0; MAX_DATAGRAM];
         for socket in state.sockets.iter().filter_map(Weak::upgrade) {
             let mut buffer = ReadBuf::new(&mut bytes);
@@ -79,6 +80,7 @@ impl Inbox {
                 buffer.clear();
             }
         }
+
         state.prober = Some(context.waker().clone());
         Poll::Pending
     }
@@ -126,7 +128,7 @@ impl State {
         for socket in self.sockets.iter().filter_map(Weak::upgrade) {
             for _ in 0..QUEUE_LEN {
                 let (length, from) = match recvfrom(socket.as_raw_fd(), &mut buffer) {
-                    Ok((length, from)) => (length.min(MAX_DATAGRAM), from.as_ref().and_then(ip)),
+                    Ok((length, from)) => (length.min(MAX_DATAGRAM), from.as_ref().and_then(ip_of)),
                     Err(Errno::EAGAIN) => break,
                     Err(_) => continue,
                 };
@@ -148,9 +150,11 @@ impl State {
     }
 }
 
-fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
-    let v4 = address.as_sockaddr_in().map(|it| it.ip().into());
-    v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+pub(super) fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
+    match address.as_sockaddr_in() {
+        Some(v4) => Some(v4.ip().into()),
+        None => Some(address.as_sockaddr_in6()?.ip().into()),
+    }
 }
 
 fn read(from: IpAddr, bytes: &[u8]) -> Option<Received> {

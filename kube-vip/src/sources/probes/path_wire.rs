@@ -52,6 +52,7 @@ pub(super) fn frame(
         Shape::Direct | Shape::OtherLink | Shape::Tunnel => (client, mark::ttl(0)),
         Shape::Reply(vip) | Shape::ServiceReply(vip) => (vip, DEFAULT_TTL),
     };
+
     let payload = [message.words().concat(), frames::octets(from.ip())].concat();
     let datagram = frames::udp((source, from.port()).into(), to, &payload);
     let mut packet = frames::ip(source, to.ip(), UDP, ttl, &datagram);
@@ -62,10 +63,16 @@ pub(super) fn frame(
 }
 
 pub(super) fn encode_report(report: Option<PathReport>) -> u32 {
-    let flag = |is_set, flag| if is_set { flag } else { 0 };
-    report.map_or(0, |it| {
-        REPORTED | flag(it.needs_tunnel, NEEDS_TUNNEL) | flag(it.replies_blocked, REPLIES_BLOCKED)
-    })
+    let Some(report) = report else { return 0 };
+
+    let mut flags = REPORTED;
+    if report.needs_tunnel {
+        flags |= NEEDS_TUNNEL;
+    }
+    if report.replies_blocked {
+        flags |= REPLIES_BLOCKED;
+    }
+    flags
 }
 
 pub(super) fn decode_report(flags: u32) -> Option<PathReport> {

@@ -57,7 +57,7 @@ pub(super) struct PeerState {
     waiting: VecDeque<PendingProbe>,
     answer: Option<ProbeReply>,
     /// Consecutive unanswered full-size probes.
-    wide_lost: u32,
+    full_size_losses: u32,
     state: State,
     /// The VIPs that the peer serves, and when it reported them.
     served: Option<(Instant, Served)>,
@@ -76,14 +76,21 @@ pub(super) struct PeerState {
 
 struct PendingProbe {
     nonce: u64,
-    wide: bool,
+    is_full_size: bool,
 }
 
 /// The current and previous nonce sent to the peer, which its notices must echo.
 struct Challenge {
     since: Instant,
-    now: u64,
-    before: u64,
+    current: u64,
+    previous: u64,
+}
+
+impl Challenge {
+    /// No notice can echo it.
+    fn none(now: Instant) -> Self {
+        Self { since: now, current: 0, previous: 0 }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -109,12 +116,12 @@ impl PeerState {
             grace_until: now + INITIAL_TIMEOUT,
             waiting: VecDeque::new(),
             answer: None,
-            wide_lost: 0,
+            full_size_losses: 0,
             state: State::Pending,
             served: None,
             greeted: false,
             has_news: true,
-            challenge: Challenge { since: now, now: 0, before: 0 },
+            challenge: Challenge::none(now),
             proved: None,
             wanted: 0,
             nonces: RandomState::new(),
@@ -166,7 +173,9 @@ impl PeerState {
     /// Returns whether the intervals have become much shorter, so that the next checks start at `soon`.
     pub(super) fn set_factor(&mut self, soon: Instant, factor: u32) -> bool {
         self.verifier.set_factor(factor);
-        let is_sooner = 2 * factor <= std::mem::replace(&mut self.factor, factor);
+
+        let is_sooner = 2 * factor <= self.factor;
+        self.factor = factor;
         if is_sooner {
             self.probe_now(soon);
             self.verifier.verify_at(soon);
@@ -183,44 +192,62 @@ impl PeerState {
     }
 
     /// Applies the silence timeout, and returns the due probes as (nonce, is full-size).
-    pub(super) fn poll_probes(&mut self, now: Instant, wide: bool) -> Vec<(u64, bool)> {
+    pub(super) fn poll_probes(&mut self, now: Instant, tests_mtu: bool) -> Vec<(u64, bool)> {
         if now < self.due {
             return Vec::new();
         }
         self.verifier.expire_inherited(now);
+        self.served.take_if(|(at, _)| now - *at >= NOTICE_LIFETIME * self.factor);
 
         let silence = now - self.expected_since;
-        let silent = match self.state {
+        if self.has_timed_out(silence) && now >= self.grace_until {
+            self.state = State::Silent;
+        }
+
+        self.sent = now;
+        self.due = now + self.next_interval(now, silence);
+        self.create_probes(tests_mtu)
+    }
+
+    fn has_timed_out(&self, silence: Duration) -> bool {
+        match self.state {
             State::Pending => self.factor == 1 || silence >= SLOW_INITIAL_TIMEOUT,
             // After a pause of this process, the peer has not been asked.
             State::Answered => {
                 silence >= LAPSE && self.answer.is_none_or(|last| last.at < self.sent)
             }
             State::Silent | State::Left => false,
-        };
-        if silent && now >= self.grace_until {
-            self.state = State::Silent;
         }
-        self.served = self.served.filter(|(at, _)| now - *at < NOTICE_LIFETIME * self.factor);
-        let interval = match self.state {
-            State::Answered => self.period(),
-            _ if self.factor == 1 && now - self.since < FAST_DURATION => FAST_INTERVAL,
-            // Backs off, so that the end of a short outage is noticed soon.
-            _ => self.period() * (silence.as_secs() as u32 / 4).clamp(1, self.factor),
-        };
-        (self.sent, self.due) = (now, now + interval);
+    }
+
+    fn next_interval(&mut self, now: Instant, silence: Duration) -> Duration {
+        if self.state == State::Answered {
+            self.period()
+        } else if self.factor == 1 && now - self.since < FAST_DURATION {
+            FAST_INTERVAL
+        } else {
+            // The interval grows gradually, so that the end of a short outage is noticed soon.
+            self.period() * (silence.as_secs() as u32 / 4).clamp(1, self.factor)
+        }
+    }
+
+    /// Returns new probes as (nonce, is full-size), and records them as outstanding.
+    fn create_probes(&mut self, tests_mtu: bool) -> Vec<(u64, bool)> {
         let mut probes = vec![(self.next_random(), false)];
-        // Full-size probes are only informative once the peer answers small ones.
-        if wide && self.state == State::Answered {
-            let earlier = self.waiting.iter().any(|probe| probe.wide);
-            self.wide_lost = if earlier { self.wide_lost.saturating_add(1) } else { 0 };
-            self.waiting.retain(|probe| !probe.wide);
+        if !tests_mtu {
+            self.full_size_losses = 0;
+        } else if self.state == State::Answered {
+            // Full-size probes are only informative once the peer answers small ones.
+            let is_lost = self.waiting.iter().any(|probe| probe.is_full_size);
+            self.full_size_losses =
+                if is_lost { self.full_size_losses.saturating_add(1) } else { 0 };
+            self.waiting.retain(|probe| !probe.is_full_size);
             probes.push((self.next_random(), true));
         }
-        if !wide {
-            self.wide_lost = 0;
+
+        for &(nonce, is_full_size) in &probes {
+            self.waiting.push_back(PendingProbe { nonce, is_full_size });
         }
-        self.waiting.extend(probes.iter().map(|&(nonce, wide)| PendingProbe { nonce, wide }));
         while self.waiting.len() > MAX_OUTSTANDING {
             self.waiting.pop_front();
         }
@@ -229,11 +256,10 @@ impl PeerState {
 
     /// Moves the routine probes onto the beat.
     pub(super) fn align(&mut self, now: Instant) {
-        let tcp = self.tcp.as_mut().map(|tcp| &mut tcp.due);
-        for due in [&mut self.due, &mut self.verifier.due].into_iter().chain(tcp) {
-            if *due > now + ROUND / 2 {
-                *due = beat::nearest(*due);
-            }
+        align_to_beat(&mut self.due, now);
+        align_to_beat(&mut self.verifier.due, now);
+        if let Some(tcp) = &mut self.tcp {
+            align_to_beat(&mut tcp.due, now);
         }
     }
 
@@ -242,9 +268,10 @@ impl PeerState {
         let asked = self.waiting.iter().position(|probe| probe.nonce == message.nonce);
         // Ignore unknown and expired nonces.
         let Some(probe) = asked.and_then(|index| self.waiting.remove(index)) else { return false };
-        if probe.wide {
-            self.wide_lost = 0;
+        if probe.is_full_size {
+            self.full_size_losses = 0;
         }
+
         let Message { hash, digest, age, version, .. } = *message;
         let answer = ProbeReply {
             at: now,
@@ -257,6 +284,7 @@ impl PeerState {
             paths: Paths::default(),
             served: None,
         };
+
         self.expected_since = now;
         // An earlier deadline is a request for another probe.
         if self.factor > 1 && self.due > now + FAST_INTERVAL {
@@ -276,14 +304,16 @@ impl PeerState {
     /// Handles `Hello`: probes immediately and restarts the grace period. `Hello` is unauthenticated, so it counts
     /// only once until the peer replies.
     pub(super) fn handle_hello(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.greeted, true) {
-            self.make_due(now);
-            self.grace_until = now + INITIAL_TIMEOUT;
+        if self.greeted {
+            return;
+        }
+        self.greeted = true;
+        self.make_due(now);
+        self.grace_until = now + INITIAL_TIMEOUT;
 
-            // The peer may have been upgraded to a release that answers the test.
-            if let Some(tcp) = &mut self.tcp {
-                tcp.start_at(now);
-            }
+        // The peer may have been upgraded to a release that answers the test.
+        if let Some(tcp) = &mut self.tcp {
+            tcp.start_at(now);
         }
     }
 
@@ -308,6 +338,7 @@ impl PeerState {
         if !proves && self.can_prove(now) {
             return is_new;
         }
+
         if proves && self.state == State::Left {
             // The `Goodbye` was spoofed.
             self.due = now;
@@ -323,11 +354,12 @@ impl PeerState {
 
     /// The current challenge for the peer, rotated if due.
     pub(super) fn challenge(&mut self, now: Instant) -> u64 {
-        if self.challenge.now == 0 || now - self.challenge.since >= CHALLENGE_INTERVAL {
+        let Challenge { since, current, .. } = self.challenge;
+        if current == 0 || now - since >= CHALLENGE_INTERVAL {
             self.challenge =
-                Challenge { since: now, now: self.next_random(), before: self.challenge.now };
+                Challenge { since: now, current: self.next_random(), previous: current };
         }
-        self.challenge.now
+        self.challenge.current
     }
 
     /// Records the peer's challenge.
@@ -340,11 +372,11 @@ impl PeerState {
         self.wanted
     }
 
-    /// Whether a notice with this proof is authentic.
+    /// Whether a notice with this proof is authentic. If so, the time is recorded.
     pub(super) fn proves(&mut self, now: Instant, proof: u64) -> bool {
-        let Challenge { since, now: this, before } = self.challenge;
+        let Challenge { since, current, previous } = self.challenge;
         let proves = proof != 0
-            && (proof == this || proof == before)
+            && (proof == current || proof == previous)
             && now - since < 2 * CHALLENGE_INTERVAL * self.factor;
         if proves {
             self.proved = Some(now);
@@ -375,7 +407,8 @@ impl PeerState {
 
     fn make_due(&mut self, due: Instant) {
         self.has_news = true;
-        (self.due, self.expected_since) = (due, self.expected_since.min(due));
+        self.due = due;
+        self.expected_since = self.expected_since.min(due);
     }
 
     /// Handles `Goodbye`. Outstanding probes are discarded, because the peer's programs answer until they are
@@ -384,12 +417,13 @@ impl PeerState {
         let proves = self.proves(now, proof);
         if proves || !self.can_prove(now) {
             if self.state != State::Left {
-                (self.due, self.expected_since) = (now + GOODBYE_DELAY, now);
+                self.due = now + GOODBYE_DELAY;
+                self.expected_since = now;
             }
             self.state = State::Left;
             self.waiting.clear();
             // Invalidate earlier proofs; the peer may also return as an older version.
-            self.challenge = Challenge { since: now, now: 0, before: 0 };
+            self.challenge = Challenge::none(now);
             self.proved = None;
         }
         !proves
@@ -397,7 +431,10 @@ impl PeerState {
 
     /// The peer's configuration digest while its data plane answers. Paths are verified only then.
     pub(super) fn digest(&self) -> Option<u64> {
-        self.answer.as_ref().filter(|_| self.state == State::Answered).map(|it| it.digest)
+        if self.state != State::Answered {
+            return None;
+        }
+        self.answer.map(|answer| answer.digest)
     }
 
     pub(super) fn has_agent(&self) -> bool {
@@ -411,8 +448,14 @@ impl PeerState {
             return self.due();
         }
 
-        let tcp = self.tcp.as_ref().map(|tcp| tcp.due);
-        self.verifier.due().into_iter().chain(tcp).fold(self.due(), Instant::min)
+        let mut next = self.due();
+        if let Some(due) = self.verifier.due() {
+            next = next.min(due);
+        }
+        if let Some(tcp) = &self.tcp {
+            next = next.min(tcp.due);
+        }
+        next
     }
 
     /// The peer's current status.
@@ -428,8 +471,8 @@ impl PeerState {
             (State::Pending, _) => Probe::Pending,
             (State::Answered, Some(answer)) => {
                 let served = self.served.map(|(_, served)| served);
-                let (narrow, paths) =
-                    (self.wide_lost >= MAX_FULL_SIZE_LOSSES, self.verifier.paths());
+                let narrow = self.full_size_losses >= MAX_FULL_SIZE_LOSSES;
+                let paths = self.verifier.paths();
                 Probe::Answered(ProbeReply { narrow, paths, served, ..answer })
             }
             (State::Left, _) => Probe::Left,
@@ -439,13 +482,19 @@ impl PeerState {
 
     /// [`ROUND`] with jitter.
     fn period(&mut self) -> Duration {
-        ROUND - ROUND / 10
-            + Duration::from_millis(self.next_random() % (ROUND.as_millis() as u64 / 5))
+        let jitter = Duration::from_millis(self.next_random() % (ROUND.as_millis() as u64 / 5));
+        ROUND - ROUND / 10 + jitter
     }
 
     /// An unpredictable number, for nonces and jitter.
     fn next_random(&mut self) -> u64 {
         self.count += 1;
         self.nonces.hash_one(self.count)
+    }
+}
+
+fn align_to_beat(due: &mut Instant, now: Instant) {
+    if *due > now + ROUND / 2 {
+        *due = beat::nearest(*due);
     }
 }

@@ -80,8 +80,8 @@ impl Sockets {
     }
 
     fn send_bytes(&self, to: SocketAddr, bytes: &[u8]) {
-        let family = |(from, _): &&(SocketAddr, _)| from.is_ipv4() == to.is_ipv4();
-        let Some((_, socket)) = self.open.iter().find(family) else { return };
+        let found = self.open.iter().find(|(from, _)| from.is_ipv4() == to.is_ipv4());
+        let Some((_, socket)) = found else { return };
         // A send error shows up as an unanswered probe.
         if let Err(error) = SockRef::from(socket).send_to(bytes, &to.into()) {
             debug!(%to, %error, "failed to send a peer probe");

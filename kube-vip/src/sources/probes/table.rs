@@ -92,7 +92,7 @@ impl Table {
 
         let heartbeat = peer.heartbeat.as_ref().map(|heartbeat| heartbeat.due);
         let probe = peer.data_plane.as_ref().map(|data_plane| data_plane.state.next_timer());
-        peer.due = heartbeat.into_iter().chain(probe).min();
+        peer.due = [heartbeat, probe].into_iter().flatten().min();
 
         if let Some(due) = peer.due {
             self.queue.insert((due, address));

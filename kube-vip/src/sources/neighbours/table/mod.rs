@@ -54,6 +54,7 @@ impl Neighbour {
             }
             _ => None,
         });
+
         match (message.header.state, mac) {
             (NeighbourState::Incomplete, _) => Self::Incomplete,
             (NeighbourState::Failed, _) => Self::Failed,
@@ -68,6 +69,17 @@ impl Neighbour {
     pub(super) fn needs_resolution(self) -> bool {
         matches!(self, Self::Missing | Self::Failed | Self::Vanished(_))
     }
+}
+
+/// The IP address that a neighbour entry is for.
+pub(super) fn neighbour_address(message: &NeighbourMessage) -> Option<IpAddr> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some((*address).into()),
+        NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
+            Some((*address).into())
+        }
+        _ => None,
+    })
 }
 
 /// An address to resolve: a wanted address, or its gateway.
@@ -115,21 +127,19 @@ impl Table {
         self.0
             .retain(|target, _| target.router_on.is_some() || addresses.contains(&target.address));
         for address in addresses {
-            let new = || Entry { path: None, neighbour: Neighbour::Missing, dirty: true };
-            self.0.entry((*address).into()).or_insert_with(new);
+            self.0.entry((*address).into()).or_insert(Entry::new(None));
         }
         self.drop_unused_routers();
     }
 
     /// Records the result of a lookup.
     pub(super) fn record_lookup(&mut self, target: Target, path: Route, neighbour: Neighbour) {
-        if let Some(entry) = self.0.get_mut(&target) {
-            *entry = Entry { path: Some(path), neighbour, dirty: false };
-            if let Some(router) = entry.router() {
-                let path = router.router_on.map(|interface| Route::OnLink { interface });
-                let new = || Entry { path, neighbour: Neighbour::Missing, dirty: true };
-                self.0.entry(router).or_insert_with(new);
-            }
+        let Some(entry) = self.0.get_mut(&target) else { return };
+        *entry = Entry { path: Some(path), neighbour, dirty: false };
+
+        if let Some(router) = entry.router() {
+            let path = router.router_on.map(|interface| Route::OnLink { interface });
+            self.0.entry(router).or_insert(Entry::new(path));
         }
     }
 
@@ -139,11 +149,15 @@ impl Table {
     }
 
     pub(super) fn mark_dirty(&mut self, target: Target) {
-        self.0.entry(target).and_modify(|entry| entry.dirty = true);
+        if let Some(entry) = self.0.get_mut(&target) {
+            entry.dirty = true;
+        }
     }
 
     pub(super) fn mark_all_dirty(&mut self) {
-        self.0.values_mut().for_each(|entry| entry.dirty = true);
+        for entry in self.0.values_mut() {
+            entry.dirty = true;
+        }
     }
 
     pub(super) fn is_dirty(&self) -> bool {
@@ -151,7 +165,7 @@ impl Table {
     }
 
     pub(super) fn dirty_targets(&self) -> Vec<Target> {
-        self.select(|entry| entry.dirty.then_some(())).map(|(target, ())| target).collect()
+        self.0.iter().filter(|(_, entry)| entry.dirty).map(|(target, _)| *target).collect()
     }
 
     pub(super) fn on_link(&self, target: Target) -> Option<u32> {
@@ -161,7 +175,7 @@ impl Table {
     /// The last state of a neighbour whose entry was deleted; retained until the next resolution attempt.
     pub(super) fn vanished(&self, target: Target, on: u32) -> Option<Neighbour> {
         let entry = self.0.get(&target).filter(|entry| entry.interface() == Some(on))?;
-        Some(entry.neighbour).filter(|neighbour| matches!(neighbour, Neighbour::Vanished(_)))
+        matches!(entry.neighbour, Neighbour::Vanished(_)).then_some(entry.neighbour)
     }
 
     /// The on-link neighbours that still await resolution, sorted.
@@ -186,18 +200,17 @@ impl Table {
     fn awaiting_resolution(&self, deferred: bool) -> impl Iterator<Item = Target> {
         let all = self.0.iter().filter(move |(target, entry)| {
             let has_vanished = matches!(entry.neighbour, Neighbour::Vanished(_));
-            entry.is_unresolved() && deferred == (has_vanished && self.is_crowded(**target))
+            let is_deferred = has_vanished && self.is_crowded(**target);
+            entry.is_unresolved() && is_deferred == deferred
         });
         all.map(|(target, _)| *target)
     }
 
     /// Neighbours that were learnt, with their interfaces.
     pub(super) fn confirmable(&self) -> Vec<(Target, u32)> {
-        let known = |entry: &Entry| match entry.neighbour {
-            Neighbour::Known(_) => entry.interface(),
-            _ => None,
-        };
-        self.select(known).collect()
+        let known =
+            self.0.iter().filter(|(_, entry)| matches!(entry.neighbour, Neighbour::Known(_)));
+        known.filter_map(|(target, entry)| Some((*target, entry.interface()?))).collect()
     }
 
     /// Marks routed addresses dirty, because path MTU changes raise no event.
@@ -237,10 +250,6 @@ impl Table {
         })
     }
 
-    fn select<T>(&self, choose: impl Fn(&Entry) -> Option<T>) -> impl Iterator<Item = (Target, T)> {
-        self.0.iter().filter_map(move |(target, entry)| Some((*target, choose(entry)?)))
-    }
-
     /// Applies a netlink event.
     pub(super) fn apply(&mut self, message: &RouteNetlinkMessage) -> Effect {
         use RouteNetlinkMessage as Message;
@@ -267,17 +276,11 @@ impl Table {
     }
 
     fn neighbour_changed(&mut self, message: &NeighbourMessage, removed: bool) -> Effect {
-        let address = message.attributes.iter().find_map(|attribute| match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => {
-                Some(IpAddr::from(*address))
-            }
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
-                Some(IpAddr::from(*address))
-            }
-            _ => None,
-        });
-        let proxy = message.header.flags.contains(NeighbourFlags::Proxy);
-        let Some(address) = address.filter(|_| !proxy) else { return Effect::Nothing };
+        if message.header.flags.contains(NeighbourFlags::Proxy) {
+            return Effect::Nothing;
+        }
+        let Some(address) = neighbour_address(message) else { return Effect::Nothing };
+
         let interface = message.header.ifindex;
         let mut vanished = Vec::new();
         for target in [Target::from(address), Target { address, router_on: Some(interface) }] {
@@ -289,12 +292,14 @@ impl Table {
                 entry.neighbour = Neighbour::read(message);
                 continue;
             }
+
             entry.neighbour = match entry.neighbour {
                 Neighbour::Known(mac) => Neighbour::Vanished(mac),
                 _ => Neighbour::Missing,
             };
             vanished.push(target);
         }
+
         if vanished.is_empty() { Effect::Nothing } else { Effect::Vanished(vanished) }
     }
 
@@ -312,6 +317,7 @@ impl Table {
         };
         let length = message.header.destination_prefix_length;
         let Ok(network) = IpNet::new(destination.unwrap_or(any), length) else { return };
+
         for (target, entry) in &mut self.0 {
             entry.dirty |= network.contains(&target.address);
         }
@@ -319,6 +325,11 @@ impl Table {
 }
 
 impl Entry {
+    /// An entry that awaits its lookup.
+    fn new(path: Option<Route>) -> Self {
+        Self { path, neighbour: Neighbour::Missing, dirty: true }
+    }
+
     fn interface(&self) -> Option<u32> {
         match self.path {
             Some(Route::OnLink { interface }) => Some(interface),

@@ -79,15 +79,16 @@ impl Scheduler {
 
     pub(super) fn verify_paths(&mut self, address: IpAddr, now: Instant) {
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else { return };
-        let Some((digest, source)) = state.digest().zip(state.verifier.source()) else { return };
+        let Some(digest) = state.digest() else { return };
+        let Some(source) = state.verifier.source() else { return };
         let from = (source, self.port).into();
         let to = (address, target.port).into();
 
         let report = state.verifier.report(now);
         for probe in state.verifier.poll(now) {
             let message = Message { digest, ..message(Kind::PathProbe, probe.nonce) };
-            self.path_socket
-                .send(probe.hop.interface, &path_wire::frame(probe, from, to, &message));
+            let frame = path_wire::frame(probe, from, to, &message);
+            self.path_socket.send(probe.hop.interface, &frame);
         }
         if state.verifier.report(now) != report {
             state.probe_now(now);

@@ -48,11 +48,8 @@ impl Scheduler {
         for &address in farewell.awaited.keys() {
             if let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) {
                 let notice = notice(true, farewell.nonce, state.proof(), 0);
-                self.sockets.send_notice(
-                    (address, target.port).into(),
-                    &notice,
-                    Payload::default(),
-                );
+                let to = (address, target.port).into();
+                self.sockets.send_notice(to, &notice, Payload::default());
             }
         }
 

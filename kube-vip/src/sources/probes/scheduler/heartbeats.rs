@@ -38,9 +38,9 @@ impl Scheduler {
         }
         self.send_soon(starting, now);
 
-        for v4 in [false, true] {
-            if hosts.iter().any(|address| address.is_ipv4() == v4) {
-                self.channels.open_ping(v4);
+        for is_ipv4 in [false, true] {
+            if hosts.iter().any(|address| address.is_ipv4() == is_ipv4) {
+                self.channels.open_ping(is_ipv4);
             }
         }
     }
@@ -96,7 +96,8 @@ impl Scheduler {
         }
 
         if heartbeat.liveness() != Liveness::Down {
-            return heartbeat.back_off(now + heartbeat.rate.interval);
+            heartbeat.back_off(now + heartbeat.rate.interval);
+            return;
         }
         heartbeat.back_off(now + TIME_PER_HOST * self.results.down.borrow().len() as u32);
         if was_late && self.pace.is_owner(&address) {

@@ -120,7 +120,8 @@ impl TcpTest {
         if now < self.due {
             return Vec::new();
         }
-        if now - *self.began.get_or_insert(now) >= MAX_DELAY {
+        let began = *self.began.get_or_insert(now);
+        if now - began >= MAX_DELAY {
             self.is_first = false;
         }
         self.due = now + if self.is_first { FIRST_TIMEOUT } else { ROUND };

@@ -54,6 +54,39 @@ pub(super) struct PathProbe {
     answered: bool,
 }
 
+/// Whether each path has passed a round; `None` if it was not probed.
+#[derive(Default)]
+struct RoundResults {
+    control: bool,
+    direct: Option<bool>,
+    other_links: Option<bool>,
+    tunnel: Option<bool>,
+    replies: Option<bool>,
+}
+
+impl RoundResults {
+    /// A path needs an answer to all its probes, except that one Service's address stands for all.
+    fn of(round: &[PathProbe]) -> Self {
+        let mut results = Self::default();
+        let mut services = None;
+        for &PathProbe { shape, answered, .. } in round {
+            match shape {
+                Shape::Control => results.control = answered,
+                Shape::Direct => *results.direct.get_or_insert(true) &= answered,
+                Shape::OtherLink => *results.other_links.get_or_insert(true) &= answered,
+                Shape::Tunnel => *results.tunnel.get_or_insert(true) &= answered,
+                Shape::Reply(_) => *results.replies.get_or_insert(true) &= answered,
+                Shape::ServiceReply(_) => *services.get_or_insert(false) |= answered,
+            }
+        }
+
+        if let Some(answered) = services {
+            *results.replies.get_or_insert(true) &= answered;
+        }
+        results
+    }
+}
+
 pub(super) struct Verifier {
     target: Option<PathTarget>,
     pub(super) due: Instant,
@@ -118,18 +151,21 @@ impl Verifier {
 
     /// A new target is verified at `start`. Returns whether it is new.
     pub(super) fn set_target(&mut self, start: Instant, target: Option<&PathTarget>) -> bool {
-        let is_new = self.target.as_ref() != target;
-        if is_new {
-            let has_new_link = (self.target.as_ref().zip(target))
-                .is_some_and(|(old, new)| new.other_links.len() > old.other_links.len());
-            if has_new_link && self.other_links.state() == PathState::Open {
-                self.other_links = Hysteresis::default();
-            }
-
-            self.target = target.cloned();
-            self.verify_at(start);
+        if self.target.as_ref() == target {
+            return false;
         }
-        is_new
+
+        if let Some(old) = &self.target
+            && let Some(new) = target
+            && new.other_links.len() > old.other_links.len()
+            && self.other_links.state() == PathState::Open
+        {
+            self.other_links = Hysteresis::default();
+        }
+
+        self.target = target.cloned();
+        self.verify_at(start);
+        true
     }
 
     pub(super) fn set_factor(&mut self, factor: u32) {
@@ -156,25 +192,35 @@ impl Verifier {
         if self.due().is_none_or(|due| now < due) {
             return &[];
         }
+
         let round = std::mem::take(&mut self.round);
         self.overdue.extend(round.iter().filter(|probe| !probe.answered));
         self.overdue.drain(..self.overdue.len().saturating_sub(MAX_OVERDUE));
 
         if !round.is_empty() && !self.evaluate(now, &round) {
-            let paths = [&self.direct, &self.other_links, &self.tunnel, &self.replies];
-            let is_blocked = paths.iter().any(|path| path.state() == PathState::Blocked);
-            let factor = if self.responsive && !is_blocked {
-                self.factor
-            } else {
-                self.factor.min(MAX_RETRY_FACTOR)
-            };
-            self.due = now + INTERVAL * factor * (900 + (random() % 200) as u32) / 1000;
+            self.due = now + self.interval();
             return &[];
         }
-        let probe = |(shape, hop)| PathProbe { shape, hop, nonce: random(), answered: false };
-        self.round = self.shapes().into_iter().map(probe).collect();
+
+        for (shape, hop) in self.shapes() {
+            self.round.push(PathProbe { shape, hop, nonce: random(), answered: false });
+        }
         self.due = now + TIMEOUT;
         &self.round
+    }
+
+    /// The time until the next routine round, with jitter.
+    fn interval(&self) -> Duration {
+        let paths = [&self.direct, &self.other_links, &self.tunnel, &self.replies];
+        let is_blocked = paths.iter().any(|path| path.state() == PathState::Blocked);
+        let factor = if self.responsive && !is_blocked {
+            self.factor
+        } else {
+            self.factor.min(MAX_RETRY_FACTOR)
+        };
+
+        let per_mille = 900 + (random() % 200) as u32;
+        INTERVAL * factor * per_mille / 1000
     }
 
     fn shapes(&self) -> Vec<(Shape, ProbeHop)> {
@@ -195,6 +241,7 @@ impl Verifier {
             let services = target.service_vips.iter().take(if is_proven { 1 } else { usize::MAX });
             shapes.extend(services.map(|(vip, hop)| (Shape::ServiceReply(*vip), *hop)));
         }
+
         // Last, so that a full queue drops it rather than the others.
         shapes.push((Shape::Control, target.hop));
         shapes
@@ -202,52 +249,48 @@ impl Verifier {
 
     /// Returns whether the next round is urgent.
     fn evaluate(&mut self, now: Instant, round: &[PathProbe]) -> bool {
-        let results = |wanted: fn(Shape) -> bool| {
-            round.iter().filter(move |it| wanted(it.shape)).map(|it| it.answered)
-        };
-        let all = |wanted| results(wanted).reduce(|a, b| a && b);
-        let control = all(|it| it == Shape::Control) == Some(true);
-        if !std::mem::replace(&mut self.responsive, control) {
-            return control;
+        let results = RoundResults::of(round);
+        let was_responsive = self.responsive;
+        self.responsive = results.control;
+        if !was_responsive {
+            return results.control;
         }
-        let services = results(|it| matches!(it, Shape::ServiceReply(_))).reduce(|a, b| a || b);
-        let replies = results(|it| matches!(it, Shape::Reply(_))).chain(services);
-        let (before, mut is_urgent) = (self.direct.state(), !control);
-        let usual = (FIRST_LOSSES, MAX_LOSSES);
-        for (path, result, (first, later)) in [
-            (&mut self.direct, all(|it| it == Shape::Direct), usual),
-            (
-                &mut self.other_links,
-                all(|it| it == Shape::OtherLink),
-                (NEW_LINK_LOSSES, MAX_LOSSES),
-            ),
-            (&mut self.tunnel, all(|it| it == Shape::Tunnel), (TUNNEL_LOSSES, TUNNEL_LOSSES)),
-            (&mut self.replies, replies.reduce(|a, b| a && b), usual),
+
+        let was_blocked = self.direct.state() == PathState::Blocked;
+        let mut is_urgent = !results.control;
+        for (path, result, first_limit, later_limit) in [
+            (&mut self.direct, results.direct, FIRST_LOSSES, MAX_LOSSES),
+            (&mut self.other_links, results.other_links, NEW_LINK_LOSSES, MAX_LOSSES),
+            (&mut self.tunnel, results.tunnel, TUNNEL_LOSSES, TUNNEL_LOSSES),
+            (&mut self.replies, results.replies, FIRST_LOSSES, MAX_LOSSES),
         ] {
             match result {
                 None => *path = Hysteresis::default(),
-                Some(_) if !control => path.inconclusive(),
+                Some(_) if !results.control => path.inconclusive(),
                 Some(true) => path.passed(now),
-                Some(false) if path.state() == PathState::Unknown => path.lost(now, first),
-                Some(false) => path.lost(now, later),
+                Some(false) if path.state() == PathState::Unknown => path.lost(now, first_limit),
+                Some(false) => path.lost(now, later_limit),
             }
             is_urgent |= path.is_suspect();
         }
+
         if self.direct.state() == PathState::Open {
             self.tunnel = Hysteresis::default();
         }
-        is_urgent || before != PathState::Blocked && self.direct.state() == PathState::Blocked
+        let is_newly_blocked = !was_blocked && self.direct.state() == PathState::Blocked;
+        is_urgent || is_newly_blocked
     }
 
     /// Records an answer; false if it belongs to no recent probe.
     pub(super) fn answered(&mut self, now: Instant, nonce: u64) -> bool {
-        let probe = self.round.iter_mut().find(|it| it.nonce == nonce && !it.answered);
+        let probe = self.round.iter_mut().find(|probe| probe.nonce == nonce && !probe.answered);
         let Some(probe) = probe else { return self.answered_late(nonce) };
+
         probe.answered = true;
         if probe.shape == Shape::Control {
             self.due = now + REORDERING;
         }
-        if self.round.iter().all(|it| it.answered) {
+        if self.round.iter().all(|probe| probe.answered) {
             self.due = now;
         }
         true
@@ -272,9 +315,13 @@ impl Verifier {
     pub(super) fn report(&self, now: Instant) -> Option<PathReport> {
         let target = self.target.as_ref()?;
         let has_vips = !target.vips.is_empty() || !target.service_vips.is_empty();
-        let is_pending = target.on_link && self.direct.state() == PathState::Unknown
-            || has_vips && self.replies.state() == PathState::Unknown;
-        (!is_pending).then(|| PathReport {
+        let awaits_direct = target.on_link && self.direct.state() == PathState::Unknown;
+        let awaits_replies = has_vips && self.replies.state() == PathState::Unknown;
+        if awaits_direct || awaits_replies {
+            return None;
+        }
+
+        Some(PathReport {
             needs_tunnel: !target.on_link || self.direct.was_blocked(now),
             replies_blocked: self.replies.state() == PathState::Blocked,
         })
@@ -282,9 +329,15 @@ impl Verifier {
 
     /// Records the report in an authenticated notice of the peer.
     pub(super) fn reported(&mut self, now: Instant, report: Option<PathReport>) {
-        if report.is_some() || now - *self.unreported_since.get_or_insert(now) >= REPORT_LIFETIME {
-            (self.peer_report, self.unreported_since) = (report, None);
+        if report.is_none() {
+            let since = *self.unreported_since.get_or_insert(now);
+            if now - since < REPORT_LIFETIME {
+                return;
+            }
         }
+
+        self.peer_report = report;
+        self.unreported_since = None;
     }
 
     pub(super) fn paths(&self) -> Paths {
@@ -292,6 +345,7 @@ impl Verifier {
         if self.target.is_none() && self.inherited_until.is_none() {
             return Paths { report, ..Paths::default() };
         }
+
         let direct = self.direct.state();
         // A peer that was downgraded refuses tunnels from its own link.
         let is_refused = direct == PathState::Blocked && !self.responsive && report.is_none();
