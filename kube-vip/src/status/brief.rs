@@ -13,7 +13,7 @@ use super::stream::{LongStatus, Parts};
 /// The entries that are kept from the start of a list; enough to have its table summarised.
 const FIRST_ENTRIES: usize = 256;
 
-/// It is no [`Request`](super::Request), because released callers match on all of those.
+/// Not a variant of [`Request`](super::Request), because released callers match on that exhaustively.
 #[derive(Serialize, Deserialize)]
 pub(super) struct BriefRequest {
     pub(super) brief: (),
@@ -40,19 +40,28 @@ impl Brief {
 
     pub(super) async fn of(LongStatus { head, vips, services, frontends }: LongStatus) -> Self {
         let vips = vips.concat().await;
-        // `kubectl vip` names the Services of these.
-        let mut first: BTreeSet<_> = vips.iter().take(SUMMARY_ROWS).map(|it| it.address).collect();
+
+        // `kubectl vip` names a Service for each of the first VIPs.
+        let mut unnamed_vips: BTreeSet<_> =
+            vips.iter().take(SUMMARY_ROWS).map(|vip| vip.address).collect();
         let (services, omitted_services) = select(services, service_rows, |service| {
-            let is_first = service.addresses.iter().filter(|it| first.remove(it)).count() > 0;
-            let problem = service.troubles.first().map(|problem| problem.reason.clone());
-            is_first.then(String::new).or(problem)
+            let mut names_vip = false;
+            for address in &service.addresses {
+                names_vip |= unnamed_vips.remove(address);
+            }
+
+            if names_vip {
+                Some(String::new())
+            } else {
+                service.troubles.first().map(|problem| problem.reason.clone())
+            }
         })
         .await;
-        let (frontends, omitted_frontends) = select(frontends, frontend_rows, |frontend| {
-            let has_problem = frontend.backends.iter().any(|it| it.connections.problem.is_some());
-            (has_problem || frontend_rows(frontend).problems > 0).then(String::new)
-        })
-        .await;
+
+        let (frontends, omitted_frontends) =
+            select(frontends, frontend_rows, |frontend| has_problem(frontend).then(String::new))
+                .await;
+
         Self {
             status: Status { vips, services, frontends, ..head },
             omitted: Omitted { services: omitted_services, frontends: omitted_frontends },
@@ -66,12 +75,20 @@ fn service_rows(service: &ServiceStatus) -> RowCount {
 }
 
 fn frontend_rows(frontend: &FrontendStatus) -> RowCount {
-    let is_down = |backend: &&BackendStatus| {
-        let is_up = backend.health.as_ref().is_none_or(|it| backend.agreed.unwrap_or(it.up));
-        backend.state == BackendState::NotReady || !is_up
-    };
-    let problems = frontend.backends.iter().filter(is_down).count();
+    let problems = frontend.backends.iter().filter(|backend| is_down(backend)).count();
     RowCount { all: 1 + frontend.backends.len().max(1), problems }
+}
+
+fn has_problem(frontend: &FrontendStatus) -> bool {
+    frontend
+        .backends
+        .iter()
+        .any(|backend| backend.connections.problem.is_some() || is_down(backend))
+}
+
+fn is_down(backend: &BackendStatus) -> bool {
+    let is_up = backend.health.as_ref().is_none_or(|health| backend.agreed.unwrap_or(health.up));
+    backend.state == BackendState::NotReady || !is_up
 }
 
 /// Keeps the first entries and some of each notable kind, and counts the rows of the others.
@@ -80,12 +97,19 @@ async fn select<T>(
     rows: fn(&T) -> RowCount,
     mut kind: impl FnMut(&T) -> Option<String>,
 ) -> (Vec<T>, RowCount) {
-    let (mut kept, mut omitted, mut counts) = (Vec::new(), RowCount::default(), BTreeMap::new());
+    let mut kept = Vec::new();
+    let mut omitted = RowCount::default();
+    let mut counts_by_kind = BTreeMap::new();
+
     while let Some(part) = parts.next().await {
         for entry in part {
-            let is_notable = kind(&entry).is_some_and(|kind| {
-                *counts.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= SUMMARY_ROWS
-            });
+            let mut is_notable = false;
+            if let Some(kind) = kind(&entry) {
+                let count = counts_by_kind.entry(kind).or_insert(0);
+                *count += 1;
+                is_notable = *count <= SUMMARY_ROWS;
+            }
+
             if is_notable || kept.len() < FIRST_ENTRIES {
                 kept.push(entry);
             } else {
@@ -93,6 +117,7 @@ async fn select<T>(
             }
         }
     }
+
     (kept, omitted)
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -68,15 +69,19 @@ pub fn fetch(dir: &Path, instance: &str) -> Result<Status, RequestError> {
 
 /// Fetches what the tables of the status need.
 pub(crate) fn fetch_brief(dir: &Path, instance: &str) -> Result<Brief, RequestError> {
-    let read = |answer| {
-        parse::<Brief>(answer)
-            .map(Some)
-            .or_else(|error| error.is_data().then_some(None).ok_or(error))
-    };
-    match round_trip(dir, instance, &BriefRequest { brief: () }, IO_TIMEOUT, read)? {
+    match round_trip(dir, instance, &BriefRequest { brief: () }, IO_TIMEOUT, parse_brief)? {
         Some(brief) => Ok(brief),
         // The agent has refused, perhaps because it is older.
         None => fetch(dir, instance).map(Brief::whole),
+    }
+}
+
+/// Returns `None` if the response is valid JSON of another type.
+fn parse_brief(answer: AnswerBytes) -> serde_json::Result<Option<Brief>> {
+    match parse(answer) {
+        Ok(brief) => Ok(Some(brief)),
+        Err(error) if error.is_data() => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -99,8 +104,8 @@ pub fn copy_json(
     service: Option<&str>,
     out: impl Write,
 ) -> Result<(), RequestError> {
-    let read = |answer| super::stream::copy(answer, out);
-    round_trip(dir, instance, &status_request(service), IO_TIMEOUT, read)?
+    let request = status_request(service);
+    round_trip(dir, instance, &request, IO_TIMEOUT, |answer| super::stream::copy(answer, out))?
         .map_err(RequestError::Refused)
 }
 
@@ -186,7 +191,7 @@ pub(crate) fn host_command(
     }
 }
 
-/// Empty for an agent that reports no servers.
+/// Fetches the server report, which is empty for an agent that reports no servers.
 pub(crate) fn fetch_servers(dir: &Path, instance: &str, status: &Status) -> ServerReport {
     if status.kubernetes.is_some() {
         return ServerReport::default();
@@ -223,7 +228,7 @@ fn parse<T: DeserializeOwned>(mut answer: AnswerBytes) -> serde_json::Result<T> 
     serde_json::from_slice(&json)
 }
 
-type AnswerBytes = io::BufReader<io::Take<std::os::unix::net::UnixStream>>;
+type AnswerBytes = io::BufReader<io::Take<UnixStream>>;
 
 /// Sends a request and parses the response with `read`.
 fn round_trip<T>(
@@ -234,7 +239,7 @@ fn round_trip<T>(
     read: impl FnOnce(AnswerBytes) -> serde_json::Result<T>,
 ) -> Result<T, RequestError> {
     let path = path(dir, instance);
-    let mut stream = match std::os::unix::net::UnixStream::connect(&path) {
+    let mut stream = match UnixStream::connect(&path) {
         Ok(stream) => stream,
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return Err(RequestError::Forbidden(path));
@@ -243,15 +248,12 @@ fn round_trip<T>(
             return Err(RequestError::NoAgent { path, others: other_instances(dir, instance) });
         }
     };
-    let mut send = || {
-        stream.set_read_timeout(Some(timeout))?;
-        stream.set_write_timeout(Some(IO_TIMEOUT))?;
-        let mut line = serde_json::to_vec(request)?;
-        line.push(b'\n');
-        stream.write_all(&line)
-    };
-    let sent = send().map_err(serde_json::Error::io);
-    let why = match sent.and_then(|()| read(io::BufReader::new(stream.take(MAX_RESPONSE_BYTES)))) {
+
+    let response = write_request(&mut stream, request, timeout)
+        .map_err(serde_json::Error::io)
+        .and_then(|()| read(io::BufReader::new(stream.take(MAX_RESPONSE_BYTES))));
+
+    let why = match response {
         Ok(answer) => return Ok(answer),
         Err(error) if error.io_error_kind() == Some(io::ErrorKind::WouldBlock) => {
             format!("timed out after {} seconds", timeout.as_secs())
@@ -261,17 +263,31 @@ fn round_trip<T>(
     Err(RequestError::Broken { path, why })
 }
 
+fn write_request(
+    stream: &mut UnixStream,
+    request: &impl Serialize,
+    response_timeout: Duration,
+) -> io::Result<()> {
+    stream.set_read_timeout(Some(response_timeout))?;
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
+
+    let mut line = serde_json::to_vec(request)?;
+    line.push(b'\n');
+    stream.write_all(&line)
+}
+
 /// The instances that run on this host, by name.
 pub fn instances(dir: &Path) -> Vec<String> {
     let mut all = other_instances(dir, "");
-    all.retain(|name| std::os::unix::net::UnixStream::connect(path(dir, name)).is_ok());
+    all.retain(|name| UnixStream::connect(path(dir, name)).is_ok());
     all
 }
 
 /// The process that listens on an instance's socket.
 pub(crate) fn process_id(dir: &Path, instance: &str) -> Option<u32> {
-    let stream = std::os::unix::net::UnixStream::connect(path(dir, instance)).ok()?;
-    getsockopt(&stream, PeerCredentials).ok()?.pid().try_into().ok()
+    let stream = UnixStream::connect(path(dir, instance)).ok()?;
+    let credentials = getsockopt(&stream, PeerCredentials).ok()?;
+    credentials.pid().try_into().ok()
 }
 
 fn other_instances(dir: &Path, instance: &str) -> Vec<String> {

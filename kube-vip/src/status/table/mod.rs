@@ -4,18 +4,18 @@ mod header;
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::brief::Omitted;
-use super::columns::{Cell, RowCount, Style, Table, not_ready, ready};
+use super::columns::{Cell, RowCount, Style, Table, not_ready, optional, ready};
 use super::host::{ServerReport, ServerState, ServerStatus};
 use super::model::{
     BackendPath, BackendState, BackendStatus, ConflictStatus, DataPlaneKind, HealthStatus,
-    PeerPath, Status,
+    PeerPath, Status, VipStatus,
 };
-use super::routing::{self, RouteStatus};
-use super::services::ServiceStatus;
-use super::{Code, Condition, Severity};
+use super::routing;
+use super::services::{ServiceProblem, ServiceStatus};
+use super::{Code, Condition, ProxyStatus, Severity};
 use crate::features;
 use crate::text::words::{abridge, printable};
 
@@ -34,32 +34,46 @@ pub(crate) fn render_brief(
 ) -> String {
     let mut out = String::new();
     header::write(&mut out, status, style);
-    status.routing.iter().for_each(|it| routing::render(&mut out, it, style));
+    if let Some(routing) = &status.routing {
+        routing::render(&mut out, routing, style);
+    }
     super::vrrp::render(&mut out, &status.vrrp, style);
+
     vips(&mut out, status, style);
+    conflicts(&mut out, status, style);
     peers(&mut out, status, style);
     services(&mut out, status, omitted.services, style);
-    features::ALL.iter().for_each(|feature| (feature.render)(&mut out, status, style));
+    for feature in features::ALL {
+        (feature.render)(&mut out, status, style);
+    }
     frontends(&mut out, status, omitted.frontends, servers, style);
     super::handshakes::render(&mut out, &status.frontends, style);
     proxies(&mut out, status, servers, style);
-    warnings(&mut out, status, conditions, style);
 
-    let mut notices = Vec::from_iter(&status.notices);
-    notices.retain(|notice| !status.warnings.contains(notice));
+    warnings(&mut out, status, conditions, style);
     if style.wide {
         counters(&mut out, status, style);
+    }
+    notices(&mut out, status, style);
+
+    out.truncate(out.trim_end().len());
+    out.push('\n');
+    out
+}
+
+fn notices(out: &mut String, status: &Status, style: Style) {
+    let mut notices = Vec::from_iter(&status.notices);
+    notices.retain(|notice| !status.warnings.contains(notice));
+
+    if style.wide {
         for notice in notices {
             let _ = writeln!(out, "note: {}", printable(notice));
         }
     } else if !notices.is_empty() {
         let count = notices.len();
-        let s = if count == 1 { "" } else { "s" };
-        let _ = writeln!(out, "{count} note{s}: kube-vip status -o wide");
+        let plural = if count == 1 { "" } else { "s" };
+        let _ = writeln!(out, "{count} note{plural}: kube-vip status -o wide");
     }
-    out.truncate(out.trim_end().len());
-    out.push('\n');
-    out
 }
 
 /// The released status has only the text of each warning: its condition's message or summary.
@@ -82,75 +96,89 @@ fn warnings(out: &mut String, status: &Status, conditions: &[Condition], style: 
 fn vips(out: &mut String, status: &Status, style: Style) {
     let mut table = Table::new(&["VIP", "OWNER", "HERE", "INTERFACE", "LEASE"]);
     for vip in &status.vips {
-        let lease = match &vip.lease {
-            None => "-".to_owned(),
-            Some(lease) => match lease.remaining_ms {
-                None => format!("epoch {}, no expiry", lease.epoch),
-                Some(left) => {
-                    format!("epoch {}, {}.{} s left", lease.epoch, left / 1000, left % 1000 / 100)
-                }
-            },
-        };
-        let here = match (vip.owned, vip.held) {
-            (true, true) => ready("owned"),
-            (true, false) if vip.unassigned => ready("owned"),
-            (true, false) => not_ready("owned, not held"),
-            (false, true) => not_ready("held, not owned"),
-            (false, false) => Cell::plain("-"),
-        };
-        let is_everyones = vip.route.as_ref().is_some_and(|route| route.everyone);
+        let ownerless = if is_on_every_node(vip) { "any node" } else { "unknown" };
         table.row([
             Cell::plain(vip.address.to_string()),
-            Cell::plain(vip.owner.as_deref().unwrap_or(if is_everyones {
-                "any node"
-            } else {
-                "unknown"
-            })),
-            vip.route.as_ref().map_or(here, RouteStatus::cell),
+            Cell::plain(vip.owner.as_deref().unwrap_or(ownerless)),
+            ownership_cell(vip),
             Cell::plain(vip.interface.as_str()),
-            Cell::plain(lease),
+            lease_cell(vip),
         ]);
     }
     table.print(out, style);
-    let conflicts = status.vips.iter().flat_map(|vip| vip.conflicts.iter().map(move |c| (vip, c)));
-    let mut conflicts = conflicts.peekable();
-    let any = conflicts.peek().is_some();
-    for (vip, conflict) in conflicts {
-        let ConflictStatus { mac, peer, interface, by, heard_seconds, .. } = conflict;
-        let who = peer.as_ref().map(|peer| format!(" ({peer})")).unwrap_or_default();
-        let summary = not_ready("conflict").paint(style);
-        let _ = writeln!(
-            out,
-            "{summary}: {mac}{who} on {interface} claims {} by {by}, last {heard_seconds} s ago",
-            vip.address
-        );
+}
+
+fn is_on_every_node(vip: &VipStatus) -> bool {
+    vip.route.as_ref().is_some_and(|route| route.everyone)
+}
+
+fn ownership_cell(vip: &VipStatus) -> Cell {
+    if let Some(route) = &vip.route {
+        return route.cell();
     }
-    if any {
-        out.push('\n');
+
+    match (vip.owned, vip.held) {
+        (true, true) => ready("owned"),
+        (true, false) if vip.unassigned => ready("owned"),
+        (true, false) => not_ready("owned, not held"),
+        (false, true) => not_ready("held, not owned"),
+        (false, false) => Cell::plain("-"),
     }
+}
+
+fn lease_cell(vip: &VipStatus) -> Cell {
+    let Some(lease) = &vip.lease else { return Cell::plain("-") };
+    Cell::plain(match lease.remaining_ms {
+        None => format!("epoch {}, no expiry", lease.epoch),
+        Some(ms) => format!("epoch {}, {} left", lease.epoch, format_seconds(ms)),
+    })
+}
+
+fn format_seconds(ms: u64) -> String {
+    format!("{}.{} s", ms / 1000, ms % 1000 / 100)
+}
+
+fn conflicts(out: &mut String, status: &Status, style: Style) {
+    if status.vips.iter().all(|vip| vip.conflicts.is_empty()) {
+        return;
+    }
+
+    let label = not_ready("conflict").paint(style);
+    for vip in &status.vips {
+        for ConflictStatus { mac, peer, interface, by, heard_seconds, .. } in &vip.conflicts {
+            let who = peer.as_ref().map(|peer| format!(" ({peer})")).unwrap_or_default();
+            let _ = writeln!(
+                out,
+                "{label}: {mac}{who} on {interface} claims {} by {by}, last {heard_seconds} s ago",
+                vip.address
+            );
+        }
+    }
+    out.push('\n');
 }
 
 fn peers(out: &mut String, status: &Status, style: Style) {
     let mut table = Table::new(&["PEER", "ADDRESS", "PATH", "MTU", "VERSION", "ANSWERED", ""]);
     for peer in &status.peers {
-        let way = match peer.way {
+        let path = match peer.way {
             PeerPath::Link => "link",
             PeerPath::Tunnel => "tunnel",
             PeerPath::None => "-",
         };
         let answered = match peer.answered_ms {
-            Some(ms) => format!("{}.{} s ago", ms / 1000, ms % 1000 / 100),
+            Some(ms) => format!("{} ago", format_seconds(ms)),
             None => "-".to_owned(),
         };
         let reason = peer.reason.as_deref().or(peer.degraded.as_deref());
+
         table.row([
             Cell::plain(peer.id.as_str()),
             Cell::plain(peer.address.to_string()),
-            Cell::plain(way),
+            Cell::plain(path),
             Cell::right(&peer.mtu.map_or_else(|| "-".to_owned(), |mtu| mtu.to_string())),
             Cell::plain(peer.version.as_deref().unwrap_or("-")),
             Cell::plain(answered),
-            reason.map_or_else(|| Cell::plain(""), not_ready),
+            reason.map_or_else(blank, not_ready),
         ]);
     }
     table.print(out, style);
@@ -158,50 +186,63 @@ fn peers(out: &mut String, status: &Status, style: Style) {
 
 /// Renders a row per Service. Further addresses and problems go on continuation rows.
 fn services(out: &mut String, status: &Status, omitted: RowCount, style: Style) {
-    let count = counter(status);
     let columns = ["SERVICE", "ADDRESS", "OWNER", "PORTS", "POLICY", "PODS", "PACKETS", ""];
     let mut table = Table::new(&columns);
     table.omitted = omitted;
-    let shared = status.vips.iter().filter(|vip| vip.route.as_ref().is_some_and(|it| it.everyone));
-    let shared: BTreeSet<_> = shared.map(|vip| vip.address).collect();
-    let max_nodes = if style.wide { usize::MAX } else { 5 };
+
+    let count = count_formatter(status);
+    let shared: BTreeSet<IpAddr> =
+        status.vips.iter().filter(|vip| is_on_every_node(vip)).map(|vip| vip.address).collect();
+
     for service in &status.services {
         let ServiceStatus { namespace, name, addresses, owner, ports, policy, .. } = service;
         let is_shared = addresses.first().is_some_and(|address| shared.contains(address));
         let ownerless = if is_shared { "any node" } else { "-" };
-        let pods = service.pods.iter().map(|(node, count)| format!("{count} on {node}"));
-        let mut conditions = service.troubles.iter().map(|condition| {
-            // This remedy would repeat in most rows. `doctor` gives it once.
-            let is_brief = !style.wide && condition.reason == Code::LeftToOtherBalancer.name();
-            match condition.text.split_once("; ") {
-                Some((fact, _)) if is_brief => not_ready(fact),
-                _ => not_ready(&condition.text),
-            }
-        });
-        let mut addresses = addresses.iter().map(|address| Cell::plain(address.to_string()));
-        let or_none = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         table.row([
             Cell::plain(format!("{namespace}/{name}")),
-            addresses.next().unwrap_or_else(|| Cell::plain("-")),
+            optional(addresses.first()),
             Cell::plain(owner.as_deref().unwrap_or(ownerless)),
-            Cell::plain(or_none(ports.join(" "))),
-            Cell::plain(or_none(policy.clone())),
-            Cell::plain(or_none(abridge(&Vec::from_iter(pods), max_nodes))),
+            text_or_dash(&ports.join(" ")),
+            text_or_dash(policy),
+            pods_cell(service, style),
             count(service.packets),
-            conditions.next().unwrap_or_else(|| Cell::plain("")),
+            problem_cell(service.troubles.first(), style),
         ]);
-        loop {
-            let (address, condition) = (addresses.next(), conditions.next());
-            if address.is_none() && condition.is_none() {
-                break;
-            }
-            let blank = || Cell::plain("");
-            let address = address.unwrap_or_else(blank);
-            let condition = condition.unwrap_or_else(blank);
-            table.row([blank(), address, blank(), blank(), blank(), blank(), blank(), condition]);
+
+        for index in 1..addresses.len().max(service.troubles.len()) {
+            let address =
+                addresses.get(index).map_or_else(blank, |address| Cell::plain(address.to_string()));
+            let problem = problem_cell(service.troubles.get(index), style);
+            table.row([blank(), address, blank(), blank(), blank(), blank(), blank(), problem]);
         }
     }
     table.print(out, style);
+}
+
+fn pods_cell(service: &ServiceStatus, style: Style) -> Cell {
+    let max_nodes = if style.wide { usize::MAX } else { 5 };
+    let pods: Vec<_> =
+        service.pods.iter().map(|(node, count)| format!("{count} on {node}")).collect();
+    text_or_dash(&abridge(&pods, max_nodes))
+}
+
+fn problem_cell(problem: Option<&ServiceProblem>, style: Style) -> Cell {
+    let Some(problem) = problem else { return blank() };
+
+    // This remedy would repeat in most rows. `doctor` gives it once.
+    let omit_remedy = !style.wide && problem.reason == Code::LeftToOtherBalancer.name();
+    match problem.text.split_once("; ") {
+        Some((fact, _)) if omit_remedy => not_ready(fact),
+        _ => not_ready(&problem.text),
+    }
+}
+
+fn blank() -> Cell {
+    Cell::plain("")
+}
+
+fn text_or_dash(text: &str) -> Cell {
+    Cell::plain(if text.is_empty() { "-" } else { text })
 }
 
 fn frontends(
@@ -211,7 +252,6 @@ fn frontends(
     servers: &ServerReport,
     style: Style,
 ) {
-    let count = counter(status);
     let mut columns =
         vec!["FRONTEND", "ADDRESS", "NODE", "PATH", "STATE", "HEALTH", "SHARE", "PACKETS"];
     if style.wide {
@@ -221,10 +261,12 @@ fn frontends(
         columns.push("OPEN");
     }
     columns.push("");
+
     let mut table = Table::new(&columns);
     table.omitted = omitted;
+
+    let count = count_formatter(status);
     for frontend in &status.frontends {
-        let blank = || Cell::plain("");
         let address = SocketAddr::new(frontend.address, frontend.port);
         let mut row = vec![
             Cell::plain(frontend.name.as_str()),
@@ -240,6 +282,7 @@ fn frontends(
             row.push(count(frontend.bytes));
         }
         table.row(row);
+
         for backend in &frontend.backends {
             let server =
                 servers.find(&frontend.name, SocketAddr::new(backend.address, backend.port));
@@ -253,14 +296,14 @@ fn frontends(
 }
 
 /// Returns the formatter for packet counts, which only the eBPF data plane has.
-fn counter(status: &Status) -> fn(u64) -> Cell {
+fn count_formatter(status: &Status) -> fn(u64) -> Cell {
     match &status.data_plane {
-        Some(it) if it.kind != DataPlaneKind::Programs => |_| Cell::right(&"-"),
+        Some(data_plane) if data_plane.kind != DataPlaneKind::Programs => |_| Cell::right(&"-"),
         _ => |packets| Cell::right(&packets),
     }
 }
 
-/// That a server takes no new connections on purpose says more than its readiness.
+/// Shows a draining or disabled server as such, because that says more than its readiness.
 fn state_cell(state: BackendState, server: Option<&ServerStatus>) -> Cell {
     match (server.map(|server| server.state), state) {
         (Some(state @ (ServerState::Draining | ServerState::Disabled)), _) => state.cell(),
@@ -275,18 +318,19 @@ fn backend_row(
     style: Style,
     count: fn(u64) -> Cell,
 ) -> Vec<Cell> {
-    let way = match backend.way {
+    let path = match backend.way {
         BackendPath::Here => "here",
         BackendPath::Peer => "peer",
         BackendPath::Tunnel => "tunnel",
         BackendPath::Nat => "nat",
         BackendPath::None => "-",
     };
+
     let mut row = vec![
-        Cell::plain(""),
+        blank(),
         Cell::plain(format!("  {}", SocketAddr::new(backend.address, backend.port))),
         Cell::plain(backend.node.as_deref().unwrap_or("-")),
-        Cell::plain(way),
+        Cell::plain(path),
         state_cell(backend.state, server),
         shared_health_cell(backend),
         Cell::right(&format!("{:.1}%", backend.share * 100.0)),
@@ -301,48 +345,39 @@ fn backend_row(
         ]);
     }
     row.extend(server.map(ServerStatus::connections_cell));
-    let problem = backend.connections.problem.as_ref().map(|finding| &*finding.evidence);
-    let failed_check = backend.health.as_ref().filter(|health| !health.up);
-    let error = failed_check.and_then(|health| health.error.as_deref());
-    let shared = backend.connections.shared.then_some("counts shared with other frontends");
-    row.push(Cell::plain(backend.reason.as_deref().or(problem).or(error).or(shared).unwrap_or("")));
+    row.push(Cell::plain(backend_remark(backend)));
     row
+}
+
+/// Returns the most important remark about a backend, or an empty string.
+fn backend_remark(backend: &BackendStatus) -> &str {
+    if let Some(reason) = &backend.reason {
+        return reason;
+    }
+    if let Some(finding) = &backend.connections.problem {
+        return &finding.evidence;
+    }
+    if let Some(HealthStatus { up: false, error: Some(error), .. }) = &backend.health {
+        return error;
+    }
+    if backend.connections.shared { "counts shared with other frontends" } else { "" }
 }
 
 fn proxies(out: &mut String, status: &Status, servers: &ServerReport, style: Style) {
     let columns =
         ["PROXY", "ADDRESS", "STATE", "HEALTH", "SHARE", "OPEN", "REQUESTS", "FAILED", ""];
     let mut table = Table::new(&columns);
-    let blank = || Cell::plain("");
+
     for proxy in &status.proxies {
-        let address = SocketAddr::new(proxy.address, proxy.port);
-        let queued = servers.queued.get(&proxy.name).filter(|count| **count > 0);
-        let is_http = proxy.backends.iter().any(|it| it.url.starts_with("http"));
-        let state = if proxy.listening {
-            ready("listening")
-        } else if status.should_listen(proxy) {
-            not_ready("failed")
-        } else {
-            Cell::plain("elsewhere")
-        };
-        table.row([
-            Cell::plain(proxy.name.as_str()),
-            Cell::plain(format!("{address}/{}", if is_http { "http" } else { "tcp" })),
-            state,
-            blank(),
-            blank(),
-            Cell::right(&proxy.connections),
-            Cell::right(&proxy.requests),
-            Cell::right(&proxy.failed),
-            Cell::plain(queued.map(|count| format!("{count} queued")).unwrap_or_default()),
-        ]);
+        table.row(proxy_row(proxy, status, servers));
+
         for backend in &proxy.backends {
             let server = servers.find(&proxy.name, backend.address);
             table.row([
                 blank(),
                 Cell::plain(format!("  {}", backend.url)),
                 state_cell(backend.state, server),
-                health(backend.health.as_ref()),
+                health_cell(backend.health.as_ref()),
                 Cell::right(&format!("{:.1}%", backend.share * 100.0)),
                 server.map_or_else(blank, ServerStatus::connections_cell),
                 blank(),
@@ -357,22 +392,49 @@ fn proxies(out: &mut String, status: &Status, servers: &ServerReport, style: Sty
     table.print(out, style);
 }
 
+fn proxy_row(proxy: &ProxyStatus, status: &Status, servers: &ServerReport) -> [Cell; 9] {
+    let address = SocketAddr::new(proxy.address, proxy.port);
+    let is_http = proxy.backends.iter().any(|backend| backend.url.starts_with("http"));
+    let protocol = if is_http { "http" } else { "tcp" };
+
+    let state = if proxy.listening {
+        ready("listening")
+    } else if status.should_listen(proxy) {
+        not_ready("failed")
+    } else {
+        Cell::plain("elsewhere")
+    };
+    let queued = servers.queued.get(&proxy.name).filter(|count| **count > 0);
+
+    [
+        Cell::plain(proxy.name.as_str()),
+        Cell::plain(format!("{address}/{protocol}")),
+        state,
+        blank(),
+        blank(),
+        Cell::right(&proxy.connections),
+        Cell::right(&proxy.requests),
+        Cell::right(&proxy.failed),
+        Cell::plain(queued.map(|count| format!("{count} queued")).unwrap_or_default()),
+    ]
+}
+
 /// Renders the shared health verdict, and the local result if it differs.
 fn shared_health_cell(backend: &BackendStatus) -> Cell {
     match (backend.agreed, backend.health.as_ref()) {
-        (Some(agreed), Some(seen)) if seen.up != agreed => {
-            let here = format_health_duration(seen);
+        (Some(agreed), Some(local)) if local.up != agreed => {
+            let here = format_health_duration(local);
             if agreed {
                 Cell::plain(format!("up, here {here}"))
             } else {
                 not_ready(&format!("down, here {here}"))
             }
         }
-        (_, seen) => health(seen),
+        (_, local) => health_cell(local),
     }
 }
 
-fn health(health: Option<&HealthStatus>) -> Cell {
+fn health_cell(health: Option<&HealthStatus>) -> Cell {
     let Some(health) = health else { return Cell::plain("-") };
     if health.up {
         Cell::plain(format_health_duration(health))
@@ -383,9 +445,10 @@ fn health(health: Option<&HealthStatus>) -> Cell {
 
 fn format_health_duration(HealthStatus { up, for_seconds, .. }: &HealthStatus) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
-    let unit = units.into_iter().find(|(size, _)| for_seconds >= size).unwrap_or((1, "s"));
-    let what = if *up { "up" } else { "down" };
-    format!("{what} {}{}", for_seconds / unit.0, unit.1)
+    let (unit_seconds, unit) =
+        units.into_iter().find(|(size, _)| for_seconds >= size).unwrap_or((1, "s"));
+    let state = if *up { "up" } else { "down" };
+    format!("{state} {}{unit}", for_seconds / unit_seconds)
 }
 
 fn counters(out: &mut String, status: &Status, style: Style) {
