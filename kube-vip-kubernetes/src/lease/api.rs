@@ -85,11 +85,13 @@ impl LeaseApi {
             observer.observe_annotations(lease.annotations());
             observer.observe(&Snapshot::of(lease));
         }
+
         let Some(Lease { metadata, spec }) = lease else { return ObservedLease { lease: None } };
         let version = metadata.resource_version.clone().unwrap_or_default();
         let record = spec.as_ref().map(record).unwrap_or_default();
+
         // Most versions arrive twice: as a response and through the watch.
-        self.recent.retain(|it| it.resource_version != metadata.resource_version);
+        self.recent.retain(|known| known.resource_version != metadata.resource_version);
         if self.recent.len() == MAX_RECENT {
             self.recent.pop_front();
         }
@@ -102,11 +104,13 @@ impl LeaseApi {
         &self,
         request: Request,
     ) -> impl Future<Output = kube::Result<Option<Lease>>> + Send + use<> {
-        let (api, name) = (self.api.clone(), self.name.name.clone());
+        let api = self.api.clone();
+        let name = self.name.name.clone();
         let write = match request {
             Request::Look => None,
             Request::Write { over, record } => Some((over.is_some(), self.object(over, &record))),
         };
+
         async move {
             let params = PostParams::default();
             match write {
@@ -146,8 +150,9 @@ impl LeaseApi {
     }
 
     fn object(&self, over: Option<String>, record: &Record) -> Lease {
-        let is_it = |it: &&ObjectMeta| over.is_some() && it.resource_version == over;
-        let mut metadata = match self.recent.iter().find(is_it) {
+        let seen_metadata =
+            self.recent.iter().find(|known| over.is_some() && known.resource_version == over);
+        let mut metadata = match seen_metadata {
             Some(metadata) => metadata.clone(),
             None => ObjectMeta {
                 name: Some(self.name.name.clone()),
@@ -156,52 +161,66 @@ impl LeaseApi {
                 ..ObjectMeta::default()
             },
         };
+
         if let Some(owner) = &self.owner
             && metadata.owner_references.as_ref().is_none_or(Vec::is_empty)
         {
             metadata.owner_references = Some(vec![owner.clone()]);
         }
+
         let number = self.number.map(|number| shards::written(number, record));
         if !self.annotations.is_empty() || number.is_some() {
             let annotations = metadata.annotations.get_or_insert_default();
             annotations.extend(self.annotations.clone());
             annotations.extend(number);
         }
+
         if let Some(observer) = &self.observer {
-            metadata
-                .annotations
-                .get_or_insert_default()
-                .extend(snapshot::annotations(&**observer, record));
+            let annotations = metadata.annotations.get_or_insert_default();
+            annotations.extend(snapshot::annotations(&**observer, record));
         }
+
         Lease { metadata, spec: Some(spec(record)) }
     }
 }
 
 /// Missing fields default to empty or zero, as in client-go.
 pub(super) fn record(spec: &LeaseSpec) -> Record {
-    let number = |number: Option<i32>| u32::try_from(number.unwrap_or_default()).unwrap_or(0);
-    let time = |time: &Option<MicroTime>| time.as_ref().map_or(0, |time| time.0.as_microsecond());
     Record {
         holder: spec.holder_identity.clone().unwrap_or_default(),
-        seconds: number(spec.lease_duration_seconds),
-        acquired: time(&spec.acquire_time),
-        renewed: time(&spec.renew_time),
-        transitions: number(spec.lease_transitions),
+        seconds: from_api_number(spec.lease_duration_seconds),
+        acquired: from_api_time(spec.acquire_time.as_ref()),
+        renewed: from_api_time(spec.renew_time.as_ref()),
+        transitions: from_api_number(spec.lease_transitions),
     }
 }
 
-/// As client-go writes it: all five fields, always.
+/// The `spec` as client-go writes it: all five fields, always.
 pub(super) fn spec(record: &Record) -> LeaseSpec {
-    let number = |number: u32| Some(i32::try_from(number).unwrap_or(i32::MAX));
-    let time = |time| Some(MicroTime(Timestamp::from_microsecond(time).unwrap_or_default()));
     LeaseSpec {
         holder_identity: Some(record.holder.clone()),
-        lease_duration_seconds: number(record.seconds),
-        acquire_time: time(record.acquired),
-        renew_time: time(record.renewed),
-        lease_transitions: number(record.transitions),
+        lease_duration_seconds: Some(to_api_number(record.seconds)),
+        acquire_time: Some(to_api_time(record.acquired)),
+        renew_time: Some(to_api_time(record.renewed)),
+        lease_transitions: Some(to_api_number(record.transitions)),
         ..LeaseSpec::default()
     }
+}
+
+fn from_api_number(number: Option<i32>) -> u32 {
+    u32::try_from(number.unwrap_or_default()).unwrap_or(0)
+}
+
+fn to_api_number(number: u32) -> i32 {
+    i32::try_from(number).unwrap_or(i32::MAX)
+}
+
+fn from_api_time(time: Option<&MicroTime>) -> i64 {
+    time.map_or(0, |MicroTime(timestamp)| timestamp.as_microsecond())
+}
+
+fn to_api_time(microseconds: i64) -> MicroTime {
+    MicroTime(Timestamp::from_microsecond(microseconds).unwrap_or_default())
 }
 
 #[cfg(test)]

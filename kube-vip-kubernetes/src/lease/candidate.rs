@@ -106,7 +106,7 @@ pub struct Candidate {
     permission: Permission,
     pub(super) observed: Option<Observed>,
     /// Unconfirmed writes based on the observed version, which may have taken effect or may still do so.
-    tried: Vec<UnconfirmedWrite>,
+    unconfirmed: Vec<UnconfirmedWrite>,
     pending: Option<Pending>,
     /// A watch event that contradicts the known state, to be verified by a read.
     unverified: Option<ObservedLease>,
@@ -176,7 +176,7 @@ impl Candidate {
             is_first: false,
             permission: Permission::WhenFree(None),
             observed: None,
-            tried: Vec::new(),
+            unconfirmed: Vec::new(),
             pending: None,
             unverified: None,
             term: None,
@@ -210,13 +210,15 @@ impl Candidate {
     /// Whether another host, or a second agent on this one, uses the same `holderIdentity`.
     pub fn has_namesake(&self) -> bool {
         // A write of this process may take effect long after its request timed out.
-        let is_foreign = |it: &Observed| !it.ours && it.record.renewed > self.stamp;
-        self.observed.as_ref().is_some_and(|it| is_foreign(it) && it.record.holder == self.name)
+        self.observed.as_ref().is_some_and(|observed| {
+            let is_foreign = !observed.ours && observed.record.renewed > self.stamp;
+            is_foreign && observed.record.holder == self.name
+        })
     }
 
     /// Whether this host has released the Lease and has no writes outstanding.
     pub fn is_out(&self) -> bool {
-        !self.fit && !self.holds() && self.pending.is_none() && self.tried.is_empty()
+        !self.fit && !self.holds() && self.pending.is_none() && self.unconfirmed.is_empty()
     }
 
     /// Handles an event, and returns the actions to execute.
@@ -233,7 +235,8 @@ impl Candidate {
             Event::Heard(observed) => self.on_watch_event(now, observed, actions),
             Event::Answered(answer) => self.on_response(now, answer, actions),
             Event::Fit(fit) => {
-                if std::mem::replace(&mut self.fit, fit) != fit {
+                if self.fit != fit {
+                    self.fit = fit;
                     self.next = now.boot;
                 }
                 if !fit {
@@ -241,12 +244,14 @@ impl Candidate {
                 }
             }
             Event::Waits(waits) => {
-                let changes = std::mem::replace(&mut self.waits, waits) != waits;
-                if changes && !self.holds() && self.observed.is_some() {
-                    self.plan(now);
+                let has_changed = self.waits != waits;
+                self.waits = waits;
+                if has_changed && !self.holds() && self.observed.is_some() {
+                    self.schedule(now);
                 }
             }
         }
+
         if self.term.is_some_and(|term| term.until <= now.boot) {
             // No withdrawal is needed: the kernel has already enforced the deadline.
             self.term = None;
@@ -255,39 +260,39 @@ impl Candidate {
 
     /// Adds the request that is due, if any.
     pub(super) fn send(&mut self, now: Now, actions: &mut Vec<Action>) {
-        if self.pending.is_none()
-            && let Some(request) = self.request(now)
-        {
-            // An agent that was killed may have left a term that this one knows nothing of.
-            let releases =
-                matches!(&request, Request::Write { record, .. } if record.holder.is_empty());
-            if releases && !actions.contains(&Action::Withdraw) {
-                actions.push(Action::Withdraw);
-            }
-            actions.push(Action::Ask(request));
+        if self.pending.is_some() {
+            return;
         }
+        let Some(request) = self.start_request(now) else { return };
+
+        // An agent that was killed may have left a term that this one knows nothing of.
+        let releases =
+            matches!(&request, Request::Write { record, .. } if record.holder.is_empty());
+        if releases && !actions.contains(&Action::Withdraw) {
+            actions.push(Action::Withdraw);
+        }
+        actions.push(Action::Ask(request));
     }
 
     pub(super) fn permit(&mut self, now: Now, permission: Permission) {
-        if std::mem::replace(&mut self.permission, permission) != permission
-            && permission != Permission::None
-        {
-            self.plan(now);
+        let has_changed = self.permission != permission;
+        self.permission = permission;
+        if has_changed && permission != Permission::None {
+            self.schedule(now);
         }
     }
 
     pub(super) fn set_unopposed(&mut self, now: Now, is_unopposed: bool) {
-        if std::mem::replace(&mut self.is_unopposed, is_unopposed) != is_unopposed
-            && self.waits
-            && !self.holds()
-        {
-            self.plan(now);
+        let has_changed = self.is_unopposed != is_unopposed;
+        self.is_unopposed = is_unopposed;
+        if has_changed && self.waits && !self.holds() {
+            self.schedule(now);
         }
     }
 
     /// Brings the next request forward, to find out whether the API server answers again.
     pub(super) fn retry_soon(&mut self, now: Now) {
-        self.next = self.next.min(now.boot + self.pause());
+        self.next = self.next.min(now.boot + self.retry_delay());
     }
 
     pub(super) fn ask_now(&mut self, now: Now) {
@@ -308,33 +313,36 @@ impl Candidate {
 
     /// Whether this host holds the Lease, or held it until its deletion and should recreate it.
     pub(super) fn holds(&self) -> bool {
-        let ours = |observed: &&Observed| observed.ours && observed.record.holder == self.name;
-        let observed = self.observed.as_ref().filter(ours);
-        observed.is_some_and(|observed| self.fit || observed.version.is_some())
+        let Some(observed) = &self.observed else { return false };
+        let is_ours = observed.ours && observed.record.holder == self.name;
+        is_ours && (self.fit || observed.version.is_some())
     }
 
     fn on_watch_event(&mut self, now: Now, observed: ObservedLease, actions: &mut Vec<Action>) {
         if self.is_known(&observed) {
             return;
         }
+
         let record = observed.lease.as_ref().map(|(_, record)| record);
-        let tried = record.is_some_and(|record| self.sent(record).is_some());
-        let edited = record.is_some_and(|record| self.is_edited(record));
-        let old = |it: &Record| it.holder == self.name && it.renewed <= self.stamp;
-        if record.is_some_and(|record| !tried && !edited && old(record)) {
+        let confirms_write = record.is_some_and(|record| self.sent_at(record).is_some());
+        let is_edited = record.is_some_and(|record| self.is_edited(record));
+        let is_own =
+            record.is_some_and(|record| record.holder == self.name && record.renewed <= self.stamp);
+        if is_own && !confirms_write && !is_edited {
             // A stale watch event for one of this host's earlier writes.
             return;
         }
+
         // Watch events may be stale. They may delay a follower, but must not depose an owner.
         let adopts = match self.pending {
-            None => tried || !self.holds(),
-            Some(Pending::Write) => tried,
+            None => confirms_write || !self.holds(),
+            Some(Pending::Write) => confirms_write,
             // The pending read may return an even older version.
             Some(Pending::Look { .. }) => false,
         };
         if adopts {
-            self.see(now, observed, actions);
-            self.plan(now);
+            self.observe(now, observed, actions);
+            self.schedule(now);
         } else {
             self.unverified = Some(observed);
         }
@@ -342,39 +350,41 @@ impl Candidate {
 
     fn on_response(&mut self, now: Now, answer: Answer, actions: &mut Vec<Action>) {
         let Some(pending) = self.pending.take() else { return };
+
         match answer {
             Answer::Is(observed) => {
                 let changed = !self.is_known(&observed);
-                self.see(now, observed, actions);
+                self.observe(now, observed, actions);
                 if changed || pending != (Pending::Look { after_conflict: true }) {
-                    self.plan(now);
+                    self.schedule(now);
                 }
                 if !self.fit {
                     // Lost writes may never be confirmed, and must not block shutdown.
-                    self.tried.clear();
+                    self.unconfirmed.clear();
                 }
             }
             Answer::Written(version) => {
-                if let Some(tried) = self.tried.last() {
-                    let lease = Some((version, tried.record.clone()));
-                    self.see(now, ObservedLease { lease }, actions);
+                if let Some(write) = self.unconfirmed.last() {
+                    let lease = Some((version, write.record.clone()));
+                    self.observe(now, ObservedLease { lease }, actions);
                 }
-                self.plan(now);
+                self.schedule(now);
             }
             // The watch has already delivered the conflicting write.
             Answer::Conflict if !self.holds() && self.unverified.is_some() => {
                 if let Some(observed) = self.unverified.take() {
-                    self.see(now, observed, actions);
+                    self.observe(now, observed, actions);
                 }
-                self.plan(now);
+                self.schedule(now);
             }
             Answer::Conflict => {
-                self.next = now.boot + self.pause();
+                self.next = now.boot + self.retry_delay();
                 self.pending = Some(Pending::Look { after_conflict: true });
                 actions.push(Action::Ask(Request::Look));
             }
-            Answer::Lost => self.next = now.boot + self.pause(),
+            Answer::Lost => self.next = now.boot + self.retry_delay(),
         }
+
         if self.unverified.as_ref().is_some_and(|unverified| self.is_known(unverified)) {
             self.unverified = None;
         }
@@ -392,64 +402,86 @@ impl Candidate {
     }
 
     /// Updates the observed state. Seeing one of this host's records confirms that write.
-    fn see(&mut self, now: Now, lease: ObservedLease, actions: &mut Vec<Action>) {
+    fn observe(&mut self, now: Now, lease: ObservedLease, actions: &mut Vec<Action>) {
         if self.is_known(&lease) {
             return;
         }
-        let sent = lease.lease.as_ref().and_then(|(_, record)| self.sent(record));
-        self.tried.clear();
+
+        let sent = lease.lease.as_ref().and_then(|(_, record)| self.sent_at(record));
+        self.unconfirmed.clear();
         let before = self.observed.take();
         let Some((version, record)) = lease.lease else {
-            // The Lease was deleted. Its holder keeps its term, and recreates the Lease when it notices.
-            let ours = self.term.is_some_and(|term| now.boot < term.until);
-            let (record, free) = match before {
-                Some(Observed { record, .. }) => {
-                    let length = self.timing.lease.max(record.duration());
-                    (record, now.boot + length)
-                }
-                None => (Record::default(), now.boot),
-            };
-            self.observed = Some(Observed { version: None, record, since: now.boot, free, ours });
+            self.observed = Some(self.after_deletion(now, before));
             return;
         };
-        let mut shorter = false;
-        let (since, free, ours) = match &before {
-            // Only metadata, such as a label, has changed.
-            Some(observed) if observed.record == record => {
-                (observed.since, observed.free, observed.ours)
-            }
-            Some(observed) if record.is_edit_of(&observed.record) => {
-                let own = observed.ours && observed.record.holder == self.name;
-                if own && (record.holder.is_empty() || record.holder == self.name) {
-                    // No other host holds the Lease, and they all wait after an edit, so it stays ours.
-                    shorter = record.duration() < observed.record.duration();
-                    (now.boot, now.boot, true)
-                } else {
-                    // The holder may not have seen the edit yet.
-                    let length = observed.record.term().max(record.term());
-                    (now.boot, now.boot + length, false)
-                }
-            }
-            Some(observed) => (now.boot, self.free(now, &record, observed), sent.is_some()),
-            // On the first read, a record with our name is from this host's previous agent, presumed dead.
-            None => {
-                let free = now.boot + record.term();
-                (now.boot, free, sent.is_some() || record.holder == self.name)
-            }
-        };
+
+        let (observed, is_shortened) =
+            self.after_write(now, before.as_ref(), version, record, sent.is_some());
+        let record = &observed.record;
         // A restored etcd can return the record of this host's previous agent, which is no namesake.
         let is_restored = record.holder == self.name
             && before.is_some_and(|last| is_newer(last.record.transitions, record.transitions));
-        if ours || is_restored {
+        if observed.ours || is_restored {
             self.stamp = self.stamp.max(record.renewed);
         }
-        let (duration, epoch) = (record.duration(), record.transitions.into());
-        self.observed = Some(Observed { version: Some(version), record, since, free, ours });
-        if !self.holds() || shorter {
+
+        let duration = record.duration();
+        let epoch = record.transitions.into();
+        self.observed = Some(observed);
+        if !self.holds() || is_shortened {
             self.withdraw(actions);
         } else if let Some(sent) = sent {
             self.extend(now, Term { epoch, until: sent + self.usable(duration) }, actions);
         }
+    }
+
+    /// The state of a deleted Lease. Its holder keeps its term, and recreates the Lease when it notices.
+    fn after_deletion(&self, now: Now, before: Option<Observed>) -> Observed {
+        let ours = self.term.is_some_and(|term| now.boot < term.until);
+        let (record, free) = match before {
+            Some(Observed { record, .. }) => {
+                let length = self.timing.lease.max(record.duration());
+                (record, now.boot + length)
+            }
+            None => (Record::default(), now.boot),
+        };
+        Observed { version: None, record, since: now.boot, free, ours }
+    }
+
+    /// The state of a new version of the Lease, and whether an edit has shortened this host's term.
+    fn after_write(
+        &self,
+        now: Now,
+        before: Option<&Observed>,
+        version: String,
+        record: Record,
+        is_own_write: bool,
+    ) -> (Observed, bool) {
+        let mut is_shortened = false;
+        let (since, free, ours) = match before {
+            // Only metadata, such as a label, has changed.
+            Some(before) if before.record == record => (before.since, before.free, before.ours),
+            Some(before) if record.is_edit_of(&before.record) => {
+                let was_ours = before.ours && before.record.holder == self.name;
+                if was_ours && (record.holder.is_empty() || record.holder == self.name) {
+                    // No other host holds the Lease, and they all wait after an edit, so it stays ours.
+                    is_shortened = record.duration() < before.record.duration();
+                    (now.boot, now.boot, true)
+                } else {
+                    // The holder may not have seen the edit yet.
+                    let length = before.record.term().max(record.term());
+                    (now.boot, now.boot + length, false)
+                }
+            }
+            Some(before) => (now.boot, self.free(now, &record, before), is_own_write),
+            // On the first read, a record with our name is from this host's previous agent, presumed dead.
+            None => {
+                let free = now.boot + record.term();
+                (now.boot, free, is_own_write || record.holder == self.name)
+            }
+        };
+
+        (Observed { version: Some(version), record, since, free, ours }, is_shortened)
     }
 
     /// When the Lease becomes available, given that `record` was first observed at `now`.
@@ -460,8 +492,9 @@ impl Candidate {
         now.boot + if doubtful { self.timing.retry } else { record.term() }
     }
 
-    fn sent(&self, record: &Record) -> Option<Duration> {
-        self.tried.iter().find(|tried| tried.record == *record).map(|tried| tried.sent)
+    /// When the unconfirmed write of `record` was sent.
+    fn sent_at(&self, record: &Record) -> Option<Duration> {
+        self.unconfirmed.iter().find(|write| write.record == *record).map(|write| write.sent)
     }
 
     fn extend(&mut self, now: Now, term: Term, actions: &mut Vec<Action>) {
@@ -478,29 +511,45 @@ impl Candidate {
     }
 
     /// Schedules the next request after the Lease has changed.
-    fn plan(&mut self, now: Now) {
+    fn schedule(&mut self, now: Now) {
         let Some(observed) = &self.observed else { return };
-        let (free, since) = (observed.free, observed.since);
         let may_write = self.permission != Permission::None;
-        let is_outdated = |epoch| !self.holds() || observed.record.transitions != epoch;
-        self.next = if matches!(self.permission, Permission::Always(epoch) if is_outdated(epoch)) {
+        let must_overwrite = match self.permission {
+            Permission::Always(epoch) => !self.holds() || observed.record.transitions != epoch,
+            Permission::WhenFree(_) | Permission::None => false,
+        };
+
+        self.next = if must_overwrite {
             now.boot
         } else if self.holds() && (may_write || !self.fit) {
             // Renew immediately after an agent restart or a deletion of the Lease.
             let owns = self.fit && self.term.is_some() && observed.version.is_some();
-            if owns { since + self.timing.retry } else { now.boot }
+            if owns { observed.since + self.timing.retry } else { now.boot }
         } else {
-            // Poll only if the watch stops delivering the holder's renewals.
-            let look = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
-            // Jitter lets the other candidates see the first write before they try.
-            let share = if self.is_first { 0.0 } else { self.next_random() / 40.0 };
-            let jitter = self.timing.retry.mul_f64(share);
-            if self.fit && may_write {
-                look.min((free + self.head_start()).max(now.boot) + jitter)
-            } else {
-                look
-            }
+            self.draw_follower_request_time(now, observed.free, may_write)
         };
+    }
+
+    /// Picks the time of a follower's next request. The Lease becomes available at `free`.
+    fn draw_follower_request_time(
+        &mut self,
+        now: Now,
+        free: Duration,
+        may_write: bool,
+    ) -> Duration {
+        // Poll only if the watch stops delivering the holder's renewals.
+        let poll = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
+
+        // Jitter lets the other candidates see the first write before they try.
+        let share = if self.is_first { 0.0 } else { self.next_random() / 40.0 };
+        let jitter = self.timing.retry.mul_f64(share);
+
+        if self.fit && may_write {
+            let acquisition = (free + self.head_start()).max(now.boot) + jitter;
+            poll.min(acquisition)
+        } else {
+            poll
+        }
     }
 
     /// How long this host leaves a free Lease to others.
@@ -514,42 +563,49 @@ impl Candidate {
     }
 
     /// The jittered delay before retrying a failed request.
-    fn pause(&mut self) -> Duration {
+    fn retry_delay(&mut self) -> Duration {
         self.timing.retry.mul_f64(0.5 + self.next_random() / 2.0)
     }
 
-    fn request(&mut self, now: Now) -> Option<Request> {
+    /// Marks the request that is due as pending, and returns it.
+    fn start_request(&mut self, now: Now) -> Option<Request> {
         let unverified = self.unverified.take().is_some();
         if !unverified && now.boot < self.next {
             return None;
         }
+
         let write = match &self.observed {
-            Some(observed) if !unverified => self.write(now, observed),
+            Some(observed) if !unverified => self.next_record(now, observed),
             _ => None,
         };
         let Some(record) = write else {
             self.pending = Some(Pending::Look { after_conflict: false });
             return Some(Request::Look);
         };
+
         self.stamp = record.renewed;
-        if self.tried.len() == MAX_UNCONFIRMED {
-            self.tried.remove(0);
+        if self.unconfirmed.len() == MAX_UNCONFIRMED {
+            self.unconfirmed.remove(0);
         }
-        self.tried.push(UnconfirmedWrite { record: record.clone(), sent: now.boot });
+        self.unconfirmed.push(UnconfirmedWrite { record: record.clone(), sent: now.boot });
         self.pending = Some(Pending::Write);
+
         let over = self.observed.as_ref().and_then(|observed| observed.version.clone());
         Some(Request::Write { over, record })
     }
 
     /// The record that renews, releases or acquires the Lease; `None` if this host must not write.
-    fn write(&self, now: Now, observed: &Observed) -> Option<Record> {
+    fn next_record(&self, now: Now, observed: &Observed) -> Option<Record> {
         let stamp = next_renew_time(self.stamp, now.wall);
         // Other hosts round up too, and an unchanged timestamp would look like a manual edit.
         let stamp = stamp + i64::from(stamp == observed.record.renewed);
-        let (holds, last) = (self.holds(), &observed.record);
+
+        let holds = self.holds();
+        let last = &observed.record;
         if !self.fit {
             return holds.then(|| last.released(stamp));
         }
+
         let next = match &observed.version {
             _ if holds => last.transitions,
             // The Lease has never existed.
@@ -563,6 +619,7 @@ impl Candidate {
             Permission::WhenFree(_) | Permission::None => return None,
             Permission::Always(epoch) => epoch,
         };
+
         Some(Record {
             holder: self.name.clone(),
             seconds: self.timing.lease.as_secs() as u32,

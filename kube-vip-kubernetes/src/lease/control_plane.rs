@@ -30,11 +30,13 @@ pub async fn control_planes(
 }
 
 fn parse_addresses(lease: &Lease) -> impl Iterator<Item = (IpAddr, LeaseName)> + '_ {
-    let texts = lease.annotations().get(ADDRESSES).into_iter().flat_map(|text| text.split(','));
-    let name =
-        || LeaseName { namespace: lease.namespace().unwrap_or_default(), name: lease.name_any() };
-    let addresses = texts.filter_map(|word| word.trim().parse::<IpAddr>().ok());
-    addresses.map(move |address| (address.to_canonical(), name()))
+    let list = lease.annotations().get(ADDRESSES).map_or("", String::as_str);
+    let addresses = list.split(',').filter_map(|word| word.trim().parse::<IpAddr>().ok());
+    addresses.map(move |address| {
+        let name =
+            LeaseName { namespace: lease.namespace().unwrap_or_default(), name: lease.name_any() };
+        (address.to_canonical(), name)
+    })
 }
 
 #[cfg(test)]

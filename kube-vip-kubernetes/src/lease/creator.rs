@@ -21,6 +21,7 @@ pub async fn stranger(
     let LeaseName { namespace, name } = lease;
     let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}");
     let request = Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
+
     let client = LazyClient::new(server.clone()).client().await?;
     match client.request::<Value>(request).await {
         Ok(lease) => Ok(by_object(&lease, is_node)),
@@ -34,22 +35,30 @@ fn by_object(lease: &Value, is_node: impl Fn(&str) -> bool) -> Option<String> {
     if metadata["annotations"][ADDRESSES].is_string() {
         return Some("owned by the control plane".to_owned());
     }
+
     let holder = lease["spec"]["holderIdentity"].as_str().unwrap_or_default();
-    let managers = metadata["managedFields"].as_array().into_iter().flatten();
-    let managers: Vec<&str> = managers.filter_map(|it| it["manager"].as_str()).collect();
+    let entries = metadata["managedFields"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let managers: Vec<&str> =
+        entries.iter().filter_map(|entry| entry["manager"].as_str()).collect();
+
     // A Node as holder is not sufficient, since kubelet Leases have one too. The field manager must also be kube-vip
     // or unnamed.
-    let is_nameless = |it: &&str| it.is_empty() || *it == "unknown";
-    let may_be_ours = managers.is_empty() || managers.iter().any(is_nameless);
-    let is_go = managers.iter().any(|it| it.starts_with(GO));
+    let may_be_ours = managers.is_empty() || managers.iter().copied().any(is_unnamed);
+    let is_go = managers.iter().any(|manager| manager.starts_with(GO));
     if is_go || may_be_ours && (holder.is_empty() || is_node(holder)) {
         return None;
     }
-    let maker = managers.into_iter().find(|it| !is_nameless(it)).unwrap_or("another program");
+
+    let maker =
+        managers.into_iter().find(|manager| !is_unnamed(manager)).unwrap_or("another program");
     Some(match holder {
         "" => format!("owned by {maker}"),
         holder => format!("owned by {maker} (held by {holder})"),
     })
+}
+
+fn is_unnamed(manager: &str) -> bool {
+    manager.is_empty() || manager == "unknown"
 }
 
 #[cfg(test)]

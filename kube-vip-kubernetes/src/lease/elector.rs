@@ -117,7 +117,8 @@ pub fn stand_in_group(
 ) -> Elector {
     let group = group.map(|group| group.join(LeaseId::of(&settings.lease)));
     Elector::start(|controls, state| async move {
-        let (lease, grace) = (settings.lease.to_string(), settings.timing.renew);
+        let lease = settings.lease.to_string();
+        let grace = settings.timing.renew;
         let mut protocol = LeaseProtocol::new(client, settings, group, fence.now());
         protocol.api.observer = observer;
         Campaign::new(protocol, lease, fence, state).run(controls, grace).await;
@@ -136,8 +137,11 @@ impl Protocol for LeaseProtocol {
         let now = Now { boot, wall: wall_clock() };
         let actions = match &mut self.machine {
             Machine::Strict(candidate) => candidate.step(now, event),
-            Machine::InGroup(succession, group) => group.with(|it| succession.step(now, event, it)),
+            Machine::InGroup(succession, membership) => {
+                membership.with(|group| succession.step(now, event, group))
+            }
         };
+
         if let Machine::InGroup(succession, _) = &mut self.machine
             && let Some(decision) = succession.take_decision()
         {
@@ -169,31 +173,37 @@ impl Protocol for LeaseProtocol {
     }
 
     fn is_confirmed(&self) -> bool {
-        !matches!(&self.machine, Machine::InGroup(succession, _) if !succession.is_confirmed())
+        match &self.machine {
+            Machine::Strict(_) => true,
+            Machine::InGroup(succession, _) => succession.is_confirmed(),
+        }
     }
 
     fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
-        let looks = request == Request::Look;
-        let (answer, length) = (self.api.send(request), self.settings.timing.request());
-        let many = self.settings.many.clone();
+        let is_read = request == Request::Look;
+        let response = self.api.send(request);
+        let limit = self.settings.timing.request();
+        let shared_watch = self.settings.many.clone();
+
         Some(Box::pin(async move {
-            let result = timeout(length, async {
-                let _turn = match &many {
-                    Some(many) => many.turn().await,
+            let in_turn = async {
+                let _permit = match &shared_watch {
+                    Some(shared_watch) => shared_watch.turn().await,
                     None => None,
                 };
-                answer.await
+                response.await
+            };
+            let result = timeout(limit, in_turn).await.unwrap_or_else(|_| {
+                Err(kube::Error::Service(format!("request timed out after {limit:?}").into()))
             });
-            let result = result.await;
-            let late =
-                |_| kube::Error::Service(format!("request timed out after {length:?}").into());
-            (looks, result.map_err(late).and_then(|result| result))
+            (is_read, result)
         }))
     }
 
-    async fn on_response(&mut self, now: Duration, (looked, result): Self::Response) -> Event {
-        let (answer, error) = self.api.ended(looked, result);
-        if !self.may_be_allowed_soon(now, error.as_ref()) {
+    async fn on_response(&mut self, now: Duration, (is_read, result): Self::Response) -> Event {
+        let (answer, error) = self.api.ended(is_read, result);
+
+        if !self.note_denial(now, error.as_ref()) {
             let lease = &self.settings.lease;
             self.last_error.note(
                 error.as_ref().map(error::of_request),
@@ -201,6 +211,7 @@ impl Protocol for LeaseProtocol {
                 || info!(%lease, "API server is available again"),
             );
         }
+
         if error.as_ref().is_some_and(error::is_unauthenticated) {
             self.renew_credentials().await;
         }
@@ -208,9 +219,13 @@ impl Protocol for LeaseProtocol {
     }
 
     fn on_control(&mut self, control: Control) -> Vec<Event> {
-        let has_changed = std::mem::replace(&mut self.waits, control.waits()) != self.waits;
-        let waits = has_changed.then_some(Event::Waits(self.waits));
-        waits.into_iter().chain([Event::Fit(control.is_eligible())]).collect()
+        let mut events = Vec::new();
+        if self.waits != control.waits() {
+            self.waits = control.waits();
+            events.push(Event::Waits(self.waits));
+        }
+        events.push(Event::Fit(control.is_eligible()));
+        events
     }
 
     async fn shorten(&mut self, epoch: u64, seconds: u32) -> bool {
@@ -263,24 +278,26 @@ impl LeaseProtocol {
     fn report_obstacle(&mut self, now: Duration) {
         let Settings { lease, name, server, .. } = &self.settings;
         let has_namesake = self.machine.candidate().has_namesake();
+        let is_forbidden = self.forbidden.is_some_and(|since| since + FORBIDDEN_GRACE <= now);
+
         let obstacle = if has_namesake {
             Some(format!(
                 "the Lease {lease} is held by another host with the same name, {name}; set \
                  vip_nodename to each host's own Node, or if that is another kube-vip on this node, \
                  name this one with svc_installation"
             ))
+        } else if is_forbidden {
+            Some(format!(
+                "the API server forbids access to the Lease {lease}; apply `kube-vip manifest \
+                 rbac` with this agent's flags, or during `kubeadm init` give it super-admin.conf"
+            ))
         } else {
-            let is_forbidden = self.forbidden.is_some_and(|since| since + FORBIDDEN_GRACE <= now);
-            is_forbidden.then(|| {
-                format!(
-                    "the API server forbids access to the Lease {lease}; apply `kube-vip manifest \
-                     rbac` with this agent's flags, or during `kubeadm init` give it super-admin.conf"
-                )
-            })
+            None
         };
+
         if obstacle != self.obstacle {
             // A failed request has been logged already.
-            if let Some(obstacle) = obstacle.as_ref().filter(|_| has_namesake) {
+            if has_namesake && let Some(obstacle) = &obstacle {
                 error!("{obstacle}");
             }
             server.set_lease_error(lease.to_string(), obstacle.clone());
@@ -298,18 +315,21 @@ impl LeaseProtocol {
             uid: uid.to_string(),
             ..OwnerReference::default()
         });
+
         let seed = RandomState::new().build_hasher().finish();
         let changes = Box::pin(changes(&settings).fuse());
         let mut candidate = Candidate::new(name, timing, fenced, seed);
         if settings.many.as_ref().is_some_and(|many| many.delivers(&lease)) {
             candidate = candidate.told_by(now + timing.retry);
         }
+
         let machine = match group {
             Some(group) => {
                 Machine::InGroup(Box::new(Succession::new(candidate, LeaseId::of(&lease))), group)
             }
             None => Machine::Strict(Box::new(candidate)),
         };
+
         Self {
             machine,
             settings,
@@ -332,7 +352,8 @@ impl LeaseProtocol {
             let config = server.look().await.map_err(|error| error.to_string())?;
             api::client(server, config, timing).map_err(|error| error::of_request(&error))
         });
-        let why = match renewed.await {
+
+        let failure = match renewed.await {
             Ok(Ok(client)) => {
                 self.api.set_client(client);
                 None
@@ -340,23 +361,25 @@ impl LeaseProtocol {
             Ok(Err(error)) => Some(error),
             Err(_) => Some(format!("timed out after {:?}", timing.request())),
         };
-        if let Some(text) = &why
-            && why != self.last_reload_error
+
+        if let Some(text) = &failure
+            && failure != self.last_reload_error
             && !self.last_error.is(text)
         {
             warn!(error = %text, "failed to reload API server credentials");
         }
-        self.last_reload_error = why;
+        self.last_reload_error = failure;
     }
 
-    /// Whether an RBAC denial is too recent to log. Brief denials are normal while an API server starts, and until
-    /// kubeadm has granted its admin's permissions.
-    fn may_be_allowed_soon(&mut self, now: Duration, error: Option<&kube::Error>) -> bool {
+    /// Tracks RBAC denials, and returns whether `error` is one that is too recent to log. Brief denials are normal
+    /// while an API server starts, and until kubeadm has granted its admin's permissions.
+    fn note_denial(&mut self, now: Duration, error: Option<&kube::Error>) -> bool {
         if !error.is_some_and(error::is_forbidden) {
             self.forbidden = None;
             return false;
         }
-        now.saturating_sub(*self.forbidden.get_or_insert(now)) < FORBIDDEN_GRACE
+        let since = *self.forbidden.get_or_insert(now);
+        now.saturating_sub(since) < FORBIDDEN_GRACE
     }
 }
 

@@ -33,12 +33,20 @@ pub(super) fn written(number: u32, record: &Record) -> (String, String) {
 
 /// The shard count recorded on the first shard; 1 if it is missing or outdated.
 fn shard_count(first: &Lease) -> u32 {
-    let transitions = first.spec.as_ref().map(api::record).unwrap_or_default().transitions;
-    let number = || {
-        let (number, tenure) = first.annotations().get(KEY)?.split_once(' ')?;
-        number.parse().ok().filter(|_| tenure == transitions.to_string())
-    };
-    number().unwrap_or(1)
+    recorded_shard_count(first).unwrap_or(1)
+}
+
+fn recorded_shard_count(first: &Lease) -> Option<u32> {
+    let (number, tenure) = first.annotations().get(KEY)?.split_once(' ')?;
+    let transitions = record_of(first).transitions;
+    if tenure != transitions.to_string() {
+        return None;
+    }
+    number.parse().ok()
+}
+
+fn record_of(lease: &Lease) -> Record {
+    lease.spec.as_ref().map(api::record).unwrap_or_default()
 }
 
 /// The zero-based shard of `address` among `number` shards. All versions must agree, so never change this hash.
@@ -47,12 +55,14 @@ pub fn index_of(address: &IpAddr, number: u32) -> u32 {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
     };
+
     // FNV-1a mixes the last byte poorly into the upper bits, so add the splitmix64 finalizer.
     let hash = octets.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     });
     let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+
     // Scale the upper 32 bits to `0..number`.
     (((hash >> 32) * u64::from(number)) >> 32) as u32
 }
@@ -83,9 +93,10 @@ impl Shards {
 
     /// The shard count in a Lease name; `None` for the first shard and unrelated Leases.
     fn number_of(&self, name: &str) -> Option<u32> {
-        let (index, number) =
-            name.strip_prefix(&self.first.name)?.strip_prefix('-')?.split_once("-of-")?;
-        index.parse::<u32>().ok().and(number.parse().ok())
+        let suffix = name.strip_prefix(&self.first.name)?.strip_prefix('-')?;
+        let (index, number) = suffix.split_once("-of-")?;
+        index.parse::<u32>().ok()?;
+        number.parse().ok()
     }
 
     /// Watches the shard count on the first shard. The value is `None` until the Lease is seen.
@@ -95,12 +106,13 @@ impl Shards {
         server: &Access,
     ) -> watch::Receiver<Option<ShardCount>> {
         let (sender, receiver) = watch::channel(None);
-        let mut heard = Box::pin(many.follow(server, &self.first));
+        let mut updates = Box::pin(many.follow(server, &self.first));
+
         tokio::spawn(async move {
             loop {
                 let lease = tokio::select! {
                     () = sender.closed() => return,
-                    lease = heard.next() => lease,
+                    lease = updates.next() => lease,
                 };
                 match lease {
                     None => return,
@@ -129,8 +141,7 @@ pub struct ShardCount {
 
 impl ShardCount {
     fn by(first: &Lease) -> Self {
-        let record = first.spec.as_ref().map(api::record).unwrap_or_default();
-        Self { number: shard_count(first), holder: record.holder }
+        Self { number: shard_count(first), holder: record_of(first).holder }
     }
 }
 
@@ -150,10 +161,11 @@ impl ShardChecker {
 
     /// Describes a Lease with a conflicting shard count, if there is one.
     pub async fn look(&mut self) -> Result<Option<String>, String> {
-        let looked = timeout(self.request_timeout, self.check()).await;
-        let looked =
-            looked.map_err(|_| format!("request timed out after {:?}", self.request_timeout));
-        let found = looked.and_then(|found| found.map_err(|error| error::of_request(&error)));
+        let found = match timeout(self.request_timeout, self.check()).await {
+            Ok(checked) => checked.map_err(|error| error::of_request(&error)),
+            Err(_) => Err(format!("request timed out after {:?}", self.request_timeout)),
+        };
+
         if found.is_err() {
             self.server.renew();
         }
@@ -170,24 +182,30 @@ impl ShardChecker {
                 return Ok(None);
             }
         }
+
         let leases = api.list(&ListParams::default()).await?.items;
-        let (found, over) = self.evaluate(&leases, Instant::now());
-        for mut lease in over {
+        let (conflict, expired) = self.evaluate(&leases, Instant::now());
+
+        for mut lease in expired {
             // Release the expired shard, so that no host waits for it again. The next check sees any conflict.
-            let record = lease.spec.as_ref().map(api::record).unwrap_or_default();
+            let record = record_of(&lease);
             lease.spec = Some(api::spec(&record.released(record.renewed)));
             let _ = api.replace(&lease.name_any(), &PostParams::default(), &lease).await;
         }
-        Ok(found)
+        Ok(conflict)
     }
 
     /// Returns the first conflict, and the expired shards of other counts.
     fn evaluate(&mut self, leases: &[Lease], now: Instant) -> (Option<String>, Vec<Lease>) {
-        let (mut found, mut over, mut others) = (None, Vec::new(), BTreeMap::new());
+        let mut conflict = None;
+        let mut expired = Vec::new();
+        let mut others = BTreeMap::new();
+
         for lease in leases {
             let name = lease.name_any();
-            let record = lease.spec.as_ref().map(api::record).unwrap_or_default();
+            let record = record_of(lease);
             let holder = record.holder.clone();
+
             let number = if name == self.several.first.name {
                 shard_count(lease)
             } else {
@@ -199,22 +217,27 @@ impl ShardChecker {
             if number == self.several.number {
                 continue;
             }
+
             if name != self.several.first.name {
-                let known = self.others.remove(&name).filter(|(known, _)| *known == record);
-                let (_, since) = known.unwrap_or_else(|| (record.clone(), now));
-                let is_over = since + record.duration() <= now;
+                let since = match self.others.remove(&name) {
+                    Some((known, since)) if known == record => since,
+                    _ => now,
+                };
+                let has_expired = since + record.duration() <= now;
                 others.insert(name.clone(), (record, since));
-                if is_over {
-                    over.push(lease.clone());
+                if has_expired {
+                    expired.push(lease.clone());
                     continue;
                 }
             }
-            found.get_or_insert_with(|| {
+
+            conflict.get_or_insert_with(|| {
                 format!("{name} is held by {holder}, which has svc_leases={number}")
             });
         }
+
         self.others = others;
-        (found, over)
+        (conflict, expired)
     }
 }
 

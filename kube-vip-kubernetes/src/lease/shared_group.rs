@@ -35,11 +35,12 @@ impl SharedGroup {
         let State { group, elections } = &mut *self.lock();
         let wake = group.wake();
         let result = access(group);
-        group
-            .take_changed()
-            .iter()
-            .filter_map(|it| elections.get(it))
-            .for_each(|it| it.notify_one());
+
+        for lease in group.take_changed() {
+            if let Some(election) = elections.get(&lease) {
+                election.notify_one();
+            }
+        }
         if std::mem::take(&mut group.has_new_role) || group.wake() < wake {
             self.0.due.notify_one();
         }
@@ -75,10 +76,7 @@ impl Membership {
     /// Gives an election that has been replaced a group of its own, in which it can only finish its release.
     pub(super) fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
         let is_current = self.is_current(&self.shared.lock());
-        match is_current {
-            true => self.shared.with(access),
-            false => access(&mut Group::new(String::new())),
-        }
+        if is_current { self.shared.with(access) } else { access(&mut Group::new(String::new())) }
     }
 
     /// Waits until the group has news for this election. Cancel safe.
@@ -87,7 +85,7 @@ impl Membership {
     }
 
     fn is_current(&self, state: &State) -> bool {
-        state.elections.get(&self.lease).is_some_and(|it| Arc::ptr_eq(it, &self.changed))
+        state.elections.get(&self.lease).is_some_and(|changed| Arc::ptr_eq(changed, &self.changed))
     }
 }
 

@@ -75,9 +75,9 @@ impl SharedWatch {
             loop {
                 // The sender lives as long as it has a subscriber.
                 latest.changed().await.ok()?;
-                let now = latest.borrow_and_update().clone();
-                if let Some(now) = now {
-                    return Some((now, (latest, namespace)));
+                let update = latest.borrow_and_update().clone();
+                if let Some(update) = update {
+                    return Some((update, (latest, namespace)));
                 }
             }
         })
@@ -95,6 +95,7 @@ impl SharedWatch {
         if let Some(known) = all.get(name).and_then(Weak::upgrade) {
             return known;
         }
+
         all.retain(|_, namespace| namespace.strong_count() > 0);
         let followed = Subscriptions::default();
         let task = tokio::spawn(listen(server.clone(), name.to_owned(), followed.clone()));
@@ -111,17 +112,18 @@ impl Drop for Namespace {
 }
 
 async fn listen(server: Access, namespace: String, followed: Subscriptions) {
-    let named = namespace.clone();
+    let logged_namespace = namespace.clone();
     let events = relist::watch(server, relist::Connection::Dedicated, move |client| {
         watcher(Api::<Lease>::namespaced(client, &namespace), watcher::Config::default())
     });
     let mut events = pin!(events);
+
     let mut listed = BTreeSet::new();
     let mut restarts = Restarts::default();
     while let Some(event) = events.next().await {
         match event {
             Ok(event) => followed.apply(&mut listed, event),
-            Err(error) => restarts.note(format_args!("Leases in {named}"), &error),
+            Err(error) => restarts.note(format_args!("Leases in {logged_namespace}"), &error),
         }
     }
 }
@@ -160,7 +162,9 @@ impl Subscriptions {
                     leases.listed = true;
                     leases.latest.keys().filter(|name| !listed.contains(*name)).cloned().collect()
                 };
-                missing.iter().for_each(|name| self.publish(name, None));
+                for name in &missing {
+                    self.publish(name, None);
+                }
                 listed.clear();
             }
             Event::Apply(lease) => self.publish(&lease.name_any(), Some(lease)),
@@ -171,7 +175,8 @@ impl Subscriptions {
     /// Notifies the Lease's subscribers, or drops its entry if there are none.
     fn publish(&self, name: &str, latest: LeaseUpdate) {
         let mut leases = self.lock();
-        if leases.latest.get(name).is_some_and(|sender| sender.send(Some(latest)).is_err()) {
+        let Some(sender) = leases.latest.get(name) else { return };
+        if sender.send(Some(latest)).is_err() {
             leases.latest.remove(name);
         }
     }

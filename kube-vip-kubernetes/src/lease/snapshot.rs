@@ -45,12 +45,14 @@ impl Snapshot {
     pub(crate) fn of(lease: &Lease) -> Self {
         let record = lease.spec.as_ref().map(api::record).unwrap_or_default();
         let age = Timestamp::now().as_microsecond().saturating_sub(record.renewed);
-        let verified = lease.annotations().get(VERIFIED).into_iter().flat_map(|it| it.split(','));
+        let uid = lease.metadata.uid.as_deref().unwrap_or_default();
+        let verified = lease.annotations().get(VERIFIED).map_or("", String::as_str);
+
         Self {
-            uid: lease.metadata.uid.iter().flat_map(|uid| uid.chars().take(8)).collect(),
+            uid: uid.chars().take(8).collect(),
             age: Duration::from_micros(age.try_into().unwrap_or(0)),
             is_legacy: lease.annotations().get(WRITTEN_AT) != Some(&record.renewed.to_string()),
-            verified: verified.filter_map(|address| address.parse().ok()).collect(),
+            verified: verified.split(',').filter_map(|address| address.parse().ok()).collect(),
             record,
         }
     }

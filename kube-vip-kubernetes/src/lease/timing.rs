@@ -37,33 +37,39 @@ impl Timing {
 
     /// Validates the timings against each other, as client-go does.
     pub fn checked(self) -> Result<Self, TimingError> {
-        let refuse = |setting, value, problem| Err(TimingError { setting, value, problem });
         let Self { lease, renew, retry } = self;
+
         if retry.is_zero() {
             let problem = "would poll the API server continuously; use at least 1s";
-            return refuse("retryPeriod", retry, problem.to_owned());
+            return Err(TimingError {
+                setting: "retryPeriod",
+                value: retry,
+                problem: problem.to_owned(),
+            });
         }
         if renew <= retry * JITTER_TENTHS / 10 {
             let problem = format!(
                 "leaves no time for a retry; use more than 1.2 times the retryPeriod of {retry:?}"
             );
-            return refuse("renewDeadline", renew, problem);
+            return Err(TimingError { setting: "renewDeadline", value: renew, problem });
         }
+
         if lease < Duration::from_secs(1) {
             let problem = "must be at least 1s; a Lease stores whole seconds".to_owned();
-            return refuse("leaseDuration", lease, problem);
+            return Err(TimingError { setting: "leaseDuration", value: lease, problem });
         }
         if lease > Self::LONGEST {
             let problem = format!("would delay failover too long; use at most {:?}", Self::LONGEST);
-            return refuse("leaseDuration", lease, problem);
+            return Err(TimingError { setting: "leaseDuration", value: lease, problem });
         }
         if lease <= renew {
             let problem = format!(
                 "expires before the holder steps down; use more than the renewDeadline of \
                  {renew:?}"
             );
-            return refuse("leaseDuration", lease, problem);
+            return Err(TimingError { setting: "leaseDuration", value: lease, problem });
         }
+
         Ok(self)
     }
 

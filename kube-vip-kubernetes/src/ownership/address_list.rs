@@ -11,44 +11,56 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 const READABLE_LENGTH: usize = 1024;
 
 pub(super) fn encode(addresses: &BTreeSet<IpAddr>) -> String {
-    let (mut text, mut previous) = (String::new(), None);
-    let mut push = |separator, address| {
-        text.extend(previous.map(|_| separator));
-        let distance = previous.replace(address).and_then(|previous| distance(previous, address));
-        let _ = match distance.filter(|_| text.len() > READABLE_LENGTH) {
-            Some(distance) => write!(text, "+{distance:x}"),
-            None => write!(text, "{address}"),
-        };
-    };
+    let mut text = String::new();
+    let mut previous = None;
     let mut addresses = addresses.iter().copied().peekable();
     while let Some(first) = addresses.next() {
         let mut last = first;
         while let Some(next) = addresses.next_if(|next| distance(last, *next) == Some(1)) {
             last = next;
         }
-        push(',', first);
+
+        push_address(&mut text, ',', previous, first);
         if last != first {
-            push('-', last);
+            push_address(&mut text, '-', Some(first), last);
         }
+        previous = Some(last);
     }
     text
 }
 
+/// Appends an address. `separator` divides it from the `previous` one, if there is one.
+fn push_address(text: &mut String, separator: char, previous: Option<IpAddr>, address: IpAddr) {
+    if previous.is_some() {
+        text.push(separator);
+    }
+
+    let _ = match previous.and_then(|previous| distance(previous, address)) {
+        Some(distance) if text.len() > READABLE_LENGTH => write!(text, "+{distance:x}"),
+        _ => write!(text, "{address}"),
+    };
+}
+
 /// Subtracts the addresses read from `budget`. `None` for an invalid list, or one that exceeds the budget.
 pub(super) fn decode(text: &str, budget: &mut usize) -> Option<BTreeSet<IpAddr>> {
-    let parse = |word: &str, previous: Option<IpAddr>| match word.strip_prefix('+') {
-        Some(distance) => add(previous?, u128::from_str_radix(distance, 16).ok()?),
-        None => word.parse().ok(),
-    };
     let mut addresses = Vec::new();
     for item in text.split(',') {
         let (first, last) = item.split_once('-').unwrap_or((item, "+0"));
-        let first = parse(first, addresses.last().copied())?;
-        let span = distance(first, parse(last, Some(first))?)?;
+        let first = parse_address(first, addresses.last().copied())?;
+        let last = parse_address(last, Some(first))?;
+        let span = distance(first, last)?;
+
         *budget = budget.checked_sub(usize::try_from(span).ok()?)?.checked_sub(1)?;
         addresses.extend((0..=span).filter_map(|offset| add(first, offset)));
     }
     Some(addresses.into_iter().collect())
+}
+
+fn parse_address(word: &str, previous: Option<IpAddr>) -> Option<IpAddr> {
+    match word.strip_prefix('+') {
+        Some(distance) => add(previous?, u128::from_str_radix(distance, 16).ok()?),
+        None => word.parse().ok(),
+    }
 }
 
 fn distance(from: IpAddr, to: IpAddr) -> Option<u128> {

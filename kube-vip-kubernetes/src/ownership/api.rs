@@ -58,7 +58,8 @@ struct Failure {
 impl RegistryApi {
     /// Sends no request yet.
     pub fn new(server: Access, name: LeaseName, timeout: Duration) -> Self {
-        let (server, now) = (LazyClient::new(server), Instant::now());
+        let server = LazyClient::new(server);
+        let now = Instant::now();
         Self { server, name, timeout, metadata: None, retry_at: now, list_retry_at: now }
     }
 
@@ -98,17 +99,25 @@ impl RegistryApi {
         names: &[&'a LeaseName],
         leases: &mut Leases,
     ) -> Vec<&'a LeaseName> {
-        let get = |name: &&LeaseName| {
-            let request = requests(&name.namespace).get(&name.name, &GetParams::default());
-            send::<Lease>(client.clone(), request, self.timeout)
-        };
-        let gets: Vec<_> = names.iter().map(get).collect();
-        let (mut responses, mut forbidden) = (stream::iter(gets).buffered(CONCURRENCY), Vec::new());
+        let gets: Vec<_> = names
+            .iter()
+            .map(|name| {
+                let request = requests(&name.namespace).get(&name.name, &GetParams::default());
+                send::<Lease>(client.clone(), request, self.timeout)
+            })
+            .collect();
+        let mut responses = stream::iter(gets).buffered(CONCURRENCY);
+
+        let mut forbidden = Vec::new();
         for name in names.iter().copied() {
             match responses.next().await {
-                Some(Ok(lease)) => drop(leases.insert(name.clone(), Some(Snapshot::of(&lease)))),
-                Some(Err(it)) if it.code() == Some(404) => drop(leases.insert(name.clone(), None)),
-                Some(Err(it)) if it.code() == Some(403) => forbidden.push(name),
+                Some(Ok(lease)) => {
+                    leases.insert(name.clone(), Some(Snapshot::of(&lease)));
+                }
+                Some(Err(failure)) if failure.code() == Some(404) => {
+                    leases.insert(name.clone(), None);
+                }
+                Some(Err(failure)) if failure.code() == Some(403) => forbidden.push(name),
                 Some(Err(failure)) => {
                     self.back_off(&failure);
                     if failure.retry_after.is_some() {
@@ -126,16 +135,14 @@ impl RegistryApi {
         if Instant::now() < self.list_retry_at {
             return;
         }
-        let list = |names: &[&LeaseName]| {
-            let mut params = ListParams::default();
-            if let [only] = names {
-                params = params.fields(&format!("metadata.name={}", only.name));
-            }
-            let request = requests(&names[0].namespace).list(&params);
-            send::<ObjectList<Lease>>(client.clone(), request, self.timeout)
-        };
-        let lists: Vec<_> = by_namespace(names).map(list).collect();
+
+        let lists: Vec<_> = by_namespace(names)
+            .map(|names| {
+                send::<ObjectList<Lease>>(client.clone(), list_request(names), self.timeout)
+            })
+            .collect();
         let mut responses = stream::iter(lists).buffered(CONCURRENCY);
+
         for names in by_namespace(names) {
             let items = match responses.next().await {
                 Some(Ok(list)) => list.items,
@@ -149,9 +156,13 @@ impl RegistryApi {
                 }
                 None => break,
             };
-            let found: BTreeMap<_, _> = items.iter().map(|it| (it.name_any(), it)).collect();
-            let snapshot = |name: &LeaseName| found.get(&name.name).copied().map(Snapshot::of);
-            leases.extend(names.iter().map(|name| ((*name).clone(), snapshot(name))));
+
+            let found: BTreeMap<_, _> =
+                items.iter().map(|lease| (lease.name_any(), lease)).collect();
+            for name in names.iter().copied() {
+                let snapshot = found.get(&name.name).copied().map(Snapshot::of);
+                leases.insert(name.clone(), snapshot);
+            }
         }
     }
 }
@@ -165,18 +176,26 @@ impl Api for RegistryApi {
             Err(failure) if failure.code() == Some(404) => return Ok(String::new()),
             Err(failure) => return Err(failure.into()),
         };
-        Ok(metadata.annotations.as_mut().and_then(|it| it.remove(ANNOTATION)).unwrap_or_default())
+
+        let text =
+            metadata.annotations.as_mut().and_then(|annotations| annotations.remove(ANNOTATION));
+        Ok(text.unwrap_or_default())
     }
 
     async fn write_registry(&mut self, text: String) -> Result<(), ApiError> {
-        let (requests, exists) = (requests(&self.name.namespace), self.metadata.is_some());
+        let requests = requests(&self.name.namespace);
+        let exists = self.metadata.is_some();
+
         let mut lease = Lease { metadata: self.metadata.take().unwrap_or_default(), spec: None };
         lease.metadata.name = Some(self.name.name.clone());
         lease.annotations_mut().insert(ANNOTATION.to_owned(), text);
-        let body = serde_json::to_vec(&lease).map_err(|it| ApiError::Failed(it.to_string()))?;
-        let request = match exists {
-            true => requests.replace(&self.name.name, &PostParams::default(), body),
-            false => requests.create(&PostParams::default(), body),
+        let body =
+            serde_json::to_vec(&lease).map_err(|error| ApiError::Failed(error.to_string()))?;
+
+        let request = if exists {
+            requests.replace(&self.name.name, &PostParams::default(), body)
+        } else {
+            requests.create(&PostParams::default(), body)
         };
         self.call(request).await.map(drop).map_err(|failure| match failure.status {
             Some(status) if is_refusal(&status) => ApiError::Forbidden(status.message),
@@ -185,15 +204,19 @@ impl Api for RegistryApi {
     }
 
     async fn read_leases(&mut self, names: &BTreeSet<LeaseName>) -> Leases {
-        let (mut leases, names) = (Leases::new(), Vec::from_iter(names));
+        let mut leases = Leases::new();
+        let names = Vec::from_iter(names);
         let Ok(client) = self.client().await else { return leases };
+
         let many = by_namespace(&names).filter(|names| names.len() > MAX_GETS);
         let many: Vec<&LeaseName> = many.flatten().copied().collect();
         self.list_leases(&client, &many, &mut leases).await;
+
         // Where a list has failed, each round still makes some progress.
         let unread = by_namespace(&names).filter(|names| !leases.contains_key(names[0]));
         let unread: Vec<&LeaseName> =
             unread.flat_map(|names| names.iter().copied().take(MAX_GETS)).collect();
+
         let forbidden = self.get_leases(&client, &unread, &mut leases).await;
         self.list_leases(&client, &forbidden, &mut leases).await;
         leases
@@ -227,11 +250,21 @@ impl From<Failure> for ApiError {
 /// Whether a write was refused, and would be again. Admission policies and webhooks choose their own status codes.
 fn is_refusal(Status { code, message, .. }: &Status) -> bool {
     let is_transient = matches!(code, 401 | 408 | 409 | 429 | 500..);
-    !is_transient || ["denied request", "denied the request"].iter().any(|it| message.contains(it))
+    !is_transient
+        || ["denied request", "denied the request"].iter().any(|phrase| message.contains(phrase))
 }
 
 fn requests(namespace: &str) -> kube::core::Request {
     kube::core::Request::new(Lease::url_path(&(), Some(namespace)))
+}
+
+/// The request that lists these Leases, which are in one namespace.
+fn list_request(names: &[&LeaseName]) -> Request {
+    let mut params = ListParams::default();
+    if let [only] = names {
+        params = params.fields(&format!("metadata.name={}", only.name));
+    }
+    requests(&names[0].namespace).list(&params)
 }
 
 fn by_namespace<'a, 'n>(names: &'a [&'n LeaseName]) -> impl Iterator<Item = &'a [&'n LeaseName]> {
@@ -251,14 +284,18 @@ async fn send<T: DeserializeOwned>(
         if head.status.is_success() {
             return Ok(serde_json::from_slice(&body).map_err(kube::Error::SerdeError)?);
         }
+
         let status = serde_json::from_slice(&body)
             .unwrap_or_else(|_| Status::failure(String::from_utf8_lossy(&body).trim(), ""));
         let error = kube::Error::Api(status.with_code(head.status.as_u16()).boxed());
-        let seconds = head.headers.get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok());
-        let retry_after = seconds.map(|it| Duration::from_secs(it).min(MAX_RETRY_AFTER));
-        Err(Failure { retry_after, ..error.into() })
+        Err(Failure { retry_after: retry_after(&head.headers), ..error.into() })
     })
     .await
+}
+
+fn retry_after(headers: &http::HeaderMap) -> Option<Duration> {
+    let seconds = headers.get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+    Some(Duration::from_secs(seconds).min(MAX_RETRY_AFTER))
 }
 
 async fn with_timeout<T>(

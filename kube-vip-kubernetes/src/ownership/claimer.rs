@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
+use kube_vip_base::CowMap;
 use tracing::{error, warn};
 
 use super::expiry::Expiry;
@@ -79,6 +80,14 @@ pub enum Outcome {
     Blocked,
 }
 
+/// Claimed addresses that are neither granted already nor inherited.
+#[derive(Default)]
+struct NewAddresses {
+    /// Found to have no legacy owner.
+    cleared: BTreeSet<IpAddr>,
+    unchecked: BTreeSet<IpAddr>,
+}
+
 /// New addresses leave this much room, so that failovers to nodes with longer names still fit.
 const RESERVED_BYTES: usize = 8 * 1024;
 /// The interval at which a missing permission is tried again.
@@ -124,13 +133,15 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
     /// Why an address of a held Lease is not answered, or why claims are not recorded.
     pub fn notice(&self) -> Option<String> {
-        self.obstacle.clone().or_else(|| {
-            let (error, _) = self.forbidden.as_ref()?;
-            Some(format!(
-                "failed to record addresses in Lease {REGISTRY}: {error}; before changing the election mode, \
-                 apply `kube-vip manifest rbac` and exempt this Lease from admission policies"
-            ))
-        })
+        if let Some(obstacle) = &self.obstacle {
+            return Some(obstacle.clone());
+        }
+
+        let (error, _) = self.forbidden.as_ref()?;
+        Some(format!(
+            "failed to record addresses in Lease {REGISTRY}: {error}; before changing the election mode, \
+             apply `kube-vip manifest rbac` and exempt this Lease from admission policies"
+        ))
     }
 
     /// Makes one attempt. Sends no request while everything is recorded.
@@ -138,22 +149,25 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         self.obstacle = None;
         self.yield_to_returned_hosts();
         if !self.has_work() {
-            return if self.ownership.lock().pending().next().is_some() {
-                Outcome::Blocked
-            } else {
-                Outcome::Idle
-            };
+            return if self.has_pending() { Outcome::Blocked } else { Outcome::Idle };
         }
+
         let now = self.now();
         self.expiry.prune(now);
         self.cleared.retain(|_, at| now < *at + self.timing.lease);
+
         match self.record().await {
-            Ok(unchecked) if self.check_for_legacy_owners(&unchecked).await => Outcome::Progress,
-            Ok(_) if self.obstacle.is_none() => Outcome::Progress,
-            Ok(_) => Outcome::Blocked,
+            Ok(unchecked) => {
+                let has_cleared = self.check_for_legacy_owners(&unchecked).await;
+                if has_cleared || self.obstacle.is_none() {
+                    Outcome::Progress
+                } else {
+                    Outcome::Blocked
+                }
+            }
             Err(error) => {
                 self.ownership.lock().has_surplus = true;
-                if error != ApiError::Conflict && self.ownership.lock().pending().next().is_some() {
+                if error != ApiError::Conflict && self.has_pending() {
                     self.obstacle =
                         Some(format!("failed to record addresses in Lease {REGISTRY}: {error}"));
                 }
@@ -162,12 +176,19 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
     }
 
+    fn has_pending(&self) -> bool {
+        self.ownership.lock().pending().next().is_some()
+    }
+
     fn yield_to_returned_hosts(&mut self) {
         let grants = self.ownership.lock().grants().clone();
         let returned = self.legacy.returned(|address| grants.contains_key(address));
+
         let mut ownership = self.ownership.lock();
-        self.yielded
-            .retain(|it| !grants.contains_key(it) && ownership.assignments().contains_key(it));
+        self.yielded.retain(|address| {
+            !grants.contains_key(address) && ownership.assignments().contains_key(address)
+        });
+
         for (address, mac) in returned {
             warn!(%address, %mac, "releasing the VIP, because another host answers for it again");
             if let Err(error) = ownership.revoke(&address) {
@@ -180,16 +201,19 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     fn has_work(&mut self) -> bool {
         let mut ownership = self.ownership.lock();
         ownership.refresh();
-        let contested =
-            ownership.pending().find_map(|it| Some((it, ownership.legacy_companion(it)?)));
+
+        let contested = ownership
+            .pending()
+            .find_map(|address| Some((address, ownership.legacy_companion(address)?)));
         self.obstacle = contested.map(|(address, lease)| {
             format!("{address} is left to the older agent that holds Lease {lease} of a Service at the same address")
         });
+
+        let is_recordable =
+            |address| ownership.grants().contains_key(address) || ownership.is_claimable(address);
         self.is_uncertain
             || ownership.has_surplus
-            || ownership
-                .pending()
-                .any(|it| ownership.grants().contains_key(it) || ownership.is_claimable(it))
+            || ownership.pending().any(is_recordable)
             || self
                 .forbidden
                 .as_ref()
@@ -202,6 +226,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         let mut registry = Registry::parse(&self.tolerate_forbidden(text)?);
         let is_ours = |entry: &&Entry| entry.claimant.as_ref() == Some(&self.claimant);
         let recorded: Vec<Entry> = registry.entries.iter().filter(is_ours).cloned().collect();
+
         // Taken after the read: a tenure that runs now proves that every other recorded one of its Lease has ended.
         let (mut claims, grants) = {
             let mut ownership = self.ownership.lock();
@@ -209,40 +234,18 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             ownership.has_surplus = false;
             (ownership.claims(), ownership.grants().clone())
         };
+
         self.release_ended(&mut registry, &claims).await;
-        for entry in registry.entries.iter_mut().filter(|it| it.claimant.is_none()) {
-            entry.addresses.retain(|it| !self.yielded.contains(it));
+        for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_none()) {
+            entry.addresses.retain(|address| !self.yielded.contains(address));
         }
         self.drop_taken(&registry, &mut claims);
+        let NewAddresses { cleared, unchecked } =
+            self.drop_unchecked(&registry, &grants, &mut claims);
+        let text = self.fit_into_registry(&registry, &cleared, &mut claims);
 
-        let (mut new, mut unchecked) = (BTreeSet::new(), BTreeSet::new());
-        for claim in &mut claims {
-            let predecessors: Vec<_> =
-                registry.entries.iter().filter(|it| precedes(it, claim)).collect();
-            claim.addresses.retain(|address| {
-                if grants.contains_key(address)
-                    || predecessors.iter().any(|it| it.addresses.contains(address))
-                {
-                    return true;
-                }
-                let is_cleared = self.cleared.contains_key(address);
-                if is_cleared { &mut new } else { &mut unchecked }.insert(*address);
-                is_cleared
-            });
-        }
-        let mut text = self.merged(&registry, &claims).to_string();
-        self.is_full = !new.is_empty() && text.len() > MAX_BYTES - RESERVED_BYTES;
-        if self.is_full {
-            self.obstacle = Some(format!(
-                "no room for {} more addresses in Lease {REGISTRY}; use svc_leases instead of svc_election, or \
-                 adjacent addresses",
-                new.len()
-            ));
-            claims.iter_mut().for_each(|claim| claim.addresses.retain(|it| !new.contains(it)));
-            text = self.merged(&registry, &claims).to_string();
-        }
-
-        let is_new_tenure = claims.iter().any(|it| !it.is_recorded && !it.addresses.is_empty());
+        let is_new_tenure =
+            claims.iter().any(|claim| !claim.is_recorded && !claim.addresses.is_empty());
         if self.is_uncertain || is_new_tenure || !self.entries(&claims).eq(recorded) {
             let result = self.api.write_registry(text).await;
             self.is_uncertain = matches!(result, Err(ApiError::Failed(_)));
@@ -251,11 +254,66 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         } else {
             self.forbidden = None;
         }
+
         self.cleared.clear();
         let mut ownership = self.ownership.lock();
         ownership.refresh();
-        claims.iter().for_each(|claim| ownership.commit(claim));
+        for claim in &claims {
+            ownership.commit(claim);
+        }
         Ok(unchecked)
+    }
+
+    /// Removes the new addresses from `claims` that may still have a legacy owner.
+    fn drop_unchecked(
+        &self,
+        registry: &Registry,
+        grants: &CowMap<IpAddr, u64>,
+        claims: &mut [Claim],
+    ) -> NewAddresses {
+        let mut new = NewAddresses::default();
+        for claim in claims {
+            let predecessors: Vec<_> =
+                registry.entries.iter().filter(|entry| precedes(entry, claim)).collect();
+
+            claim.addresses.retain(|address| {
+                let is_known = grants.contains_key(address)
+                    || predecessors.iter().any(|entry| entry.addresses.contains(address));
+                if is_known {
+                    true
+                } else if self.cleared.contains_key(address) {
+                    new.cleared.insert(*address);
+                    true
+                } else {
+                    new.unchecked.insert(*address);
+                    false
+                }
+            });
+        }
+        new
+    }
+
+    /// Returns the text of the next revision. If the `new` addresses would make it too long, they are removed from
+    /// `claims`.
+    fn fit_into_registry(
+        &mut self,
+        registry: &Registry,
+        new: &BTreeSet<IpAddr>,
+        claims: &mut [Claim],
+    ) -> String {
+        let text = self.merged(registry, claims).to_string();
+        self.is_full = !new.is_empty() && text.len() > MAX_BYTES - RESERVED_BYTES;
+        if !self.is_full {
+            return text;
+        }
+
+        self.obstacle = Some(format!(
+            "no room for {} more addresses in Lease {REGISTRY}; use svc_leases instead of svc_election, or \
+             adjacent addresses",
+            new.len()
+        ));
+        remove_addresses(claims, new);
+        self.merged(registry, claims).to_string()
     }
 
     /// The RBAC rules of earlier releases do not cover the registry, and changing only the image must keep working.
@@ -271,32 +329,36 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
     /// Releases this agent's entries, which `claims` replace, and conflicting entries whose tenure has ended.
     async fn release_ended(&mut self, registry: &mut Registry, claims: &[Claim]) {
-        let held: BTreeMap<_, _> = claims.iter().map(|it| (&it.lease, &it.tenure.uid)).collect();
-        let (wanted, mut in_the_way) = (addresses(claims), Vec::new());
+        let held: BTreeMap<_, _> =
+            claims.iter().map(|claim| (&claim.lease, &claim.tenure.uid)).collect();
+        let wanted = addresses(claims);
+
+        let mut in_the_way = Vec::new();
         for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_some()) {
-            if entry.claimant.as_ref() == Some(&self.claimant)
-                || held.get(&entry.lease) == Some(&&entry.uid)
-            {
+            let is_ours = entry.claimant.as_ref() == Some(&self.claimant);
+            let is_held = held.get(&entry.lease) == Some(&&entry.uid);
+            if is_ours || is_held {
                 entry.claimant = None;
             } else if self.is_full || !entry.addresses.is_disjoint(&wanted) {
                 in_the_way.push(entry);
             }
         }
-        let (leases, read) =
-            self.read_leases(in_the_way.iter().map(|it| it.lease.clone()).collect()).await;
+
+        let names = in_the_way.iter().map(|entry| entry.lease.clone()).collect();
+        let (leases, read) = self.read_leases(names).await;
         for entry in in_the_way {
-            if leases
-                .get(&entry.lease)
-                .is_some_and(|it| self.expiry.has_ended(entry, it.as_ref(), &read))
-                && !self.legacy.is_kept(&entry.lease, self.timing.lease)
-            {
+            let Some(lease) = leases.get(&entry.lease) else { continue };
+            let has_ended = self.expiry.has_ended(entry, lease.as_ref(), &read);
+            if has_ended && !self.legacy.is_kept(&entry.lease, self.timing.lease) {
                 entry.claimant = None;
             }
         }
     }
 
+    /// Removes the addresses from `claims` that another node still claims.
     fn drop_taken(&mut self, registry: &Registry, claims: &mut [Claim]) {
-        let (wanted, mut taken) = (addresses(claims), BTreeSet::new());
+        let wanted = addresses(claims);
+        let mut taken = BTreeSet::new();
         for Entry { lease, addresses, claimant, .. } in &registry.entries {
             let Some(claimant) = claimant else { continue };
             for address in addresses.intersection(&wanted) {
@@ -306,23 +368,28 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
                 });
             }
         }
-        claims.iter_mut().for_each(|claim| claim.addresses.retain(|it| !taken.contains(it)));
+
+        remove_addresses(claims, &taken);
     }
 
     /// The next revision. Released entries keep only the addresses that a successor may inherit.
     fn merged(&self, registry: &Registry, claims: &[Claim]) -> Registry {
-        let (claimed, assignments) =
-            (addresses(claims), self.ownership.lock().assignments().clone());
+        let claimed = addresses(claims);
+        let assignments = self.ownership.lock().assignments().clone();
         let mut entries = registry.entries.clone();
-        for Entry { lease, addresses, .. } in entries.iter_mut().filter(|it| it.claimant.is_none())
-        {
-            // An agent that has just started may not have listed the Services yet.
-            let is_starting = assignments.is_empty() && claims.is_empty();
-            addresses.retain(|it| {
-                is_starting
-                    || !claimed.contains(it) && assignments.get(it).is_some_and(|it| **it == *lease)
-            });
+
+        // An agent that has just started may not have listed the Services yet.
+        let is_starting = assignments.is_empty() && claims.is_empty();
+        if !is_starting {
+            let released = entries.iter_mut().filter(|entry| entry.claimant.is_none());
+            for Entry { lease, addresses, .. } in released {
+                addresses.retain(|address| {
+                    !claimed.contains(address)
+                        && assignments.get(address).is_some_and(|assigned| **assigned == *lease)
+                });
+            }
         }
+
         entries.retain(|entry| !entry.addresses.is_empty());
         entries.extend(self.entries(claims));
         Registry { revision: registry.revision.wrapping_add(1), entries }
@@ -344,30 +411,34 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         if addresses.is_empty() {
             return false;
         }
-        let (suspects, mut free) = (self.legacy.leases(addresses), addresses.clone());
-        let (leases, read) =
-            self.read_leases(suspects.iter().map(|(_, it)| it.clone()).collect()).await;
+
+        let suspects = self.legacy.leases(addresses);
+        let names = suspects.iter().map(|(_, name)| name.clone()).collect();
+        let (leases, read) = self.read_leases(names).await;
+
+        let mut free = addresses.clone();
         for (address, name) in &suspects {
             let obstacle = match leases.get(name) {
                 None => format!("failed to read Lease {name}, which may cover {address}"),
-                Some(Some(lease))
-                    if lease.record.holder.is_empty() && !self.legacy.may_have_standbys() =>
-                {
-                    continue;
-                }
-                Some(Some(lease))
-                    if self.expiry.is_in_legacy_use(name, lease, &self.timing, &read) =>
-                {
+                Some(None) => continue,
+                Some(Some(lease)) => {
+                    let is_abandoned =
+                        lease.record.holder.is_empty() && !self.legacy.may_have_standbys();
+                    if is_abandoned
+                        || !self.expiry.is_in_legacy_use(name, lease, &self.timing, &read)
+                    {
+                        continue;
+                    }
                     format!(
                         "waiting for older agents to release {address}, which their Lease {name} may cover; finish the \
-                     update, or set another svc_leasename if they are a separate installation"
+                         update, or set another svc_leasename if they are a separate installation"
                     )
                 }
-                Some(_) => continue,
             };
             free.remove(address);
             self.obstacle.get_or_insert(obstacle);
         }
+
         if free.is_empty() {
             return false;
         }
@@ -379,6 +450,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
                 )
             });
         }
+
         let now = self.now();
         self.cleared.extend(free.iter().map(|address| (*address, now)));
         !free.is_empty() && !self.is_full
@@ -398,6 +470,12 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
 fn addresses(claims: &[Claim]) -> BTreeSet<IpAddr> {
     claims.iter().flat_map(|claim| &claim.addresses).copied().collect()
+}
+
+fn remove_addresses(claims: &mut [Claim], unwanted: &BTreeSet<IpAddr>) {
+    for claim in claims {
+        claim.addresses.retain(|address| !unwanted.contains(address));
+    }
 }
 
 /// Whether a claim follows an entry with no other holder in between: an ordinary failover.

@@ -31,10 +31,12 @@ impl Expiry {
     ) -> bool {
         // A recreated Lease says nothing about the holder of the deleted one.
         let record = lease.filter(|lease| lease.uid == entry.uid).map(|lease| &lease.record);
-        let idle = self.idle_time(&entry.lease, &entry.uid, record, read);
-        record.is_some_and(|it| {
-            u64::from(it.transitions) != entry.epoch || it.is_released_by_holder()
-        }) || idle >= Duration::from_secs(entry.seconds).min(Timing::LONGEST)
+        let idle = self.note_read(&entry.lease, &entry.uid, record, read);
+
+        let is_superseded = record.is_some_and(|record| {
+            u64::from(record.transitions) != entry.epoch || record.is_released_by_holder()
+        });
+        is_superseded || idle >= Duration::from_secs(entry.seconds).min(Timing::LONGEST)
     }
 
     /// Whether a legacy agent holds a Lease, or has released it so recently that another one may be about to take it.
@@ -54,16 +56,17 @@ impl Expiry {
         }
 
         let term = if is_released { Duration::ZERO } else { lease.record.duration() };
+        let idle = self.note_read(name, &lease.uid, Some(&lease.record), read);
         // client-go polls at up to 2.2 retry periods.
-        self.idle_time(name, &lease.uid, Some(&lease.record), read) < term + 3 * timing.retry
+        idle < term + 3 * timing.retry
     }
 
     pub(super) fn prune(&mut self, now: Duration) {
         self.0.retain(|_, observation| now < observation.last_read + Timing::LONGEST);
     }
 
-    /// From the first response that showed `record` until the latest request.
-    fn idle_time(
+    /// Notes a read. Returns the time from the first response that showed `record` until the latest request.
+    fn note_read(
         &mut self,
         name: &LeaseName,
         uid: &str,

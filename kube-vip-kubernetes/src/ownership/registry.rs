@@ -53,7 +53,8 @@ impl Registry {
 
     /// The entry of a Lease's most recent tenure. Parses no other Lease's line.
     pub(super) fn latest_entry(text: &str, lease: &LeaseName) -> Option<Entry> {
-        let (prefix, mut budget) = (format!("{lease} "), MAX_ADDRESSES);
+        let prefix = format!("{lease} ");
+        let mut budget = MAX_ADDRESSES;
         let lines = text.lines().map(str::trim).filter(|line| line.starts_with(&prefix));
         let entries = lines.filter_map(|line| Entry::parse(line, &mut budget));
         entries.max_by_key(|entry| (entry.claimant.is_some(), entry.epoch))
@@ -90,7 +91,9 @@ impl fmt::Display for Registry {
         write!(f, "revision {}", self.revision)?;
         for Entry { lease, uid, epoch, seconds, addresses, claimant } in &self.entries {
             write!(f, "\n{lease} {uid} {epoch} {seconds} {}", address_list::encode(addresses))?;
-            claimant.iter().try_for_each(|claimant| write!(f, " {claimant}"))?;
+            if let Some(claimant) = claimant {
+                write!(f, " {claimant}")?;
+            }
         }
         Ok(())
     }

@@ -96,7 +96,8 @@ struct LeaseState {
 
 impl LeaseState {
     fn is_recorded(&self) -> bool {
-        self.tenure.as_ref().map(|it| it.id) == self.recorded.as_ref().map(|it| it.id)
+        self.tenure.as_ref().map(|tenure| tenure.id)
+            == self.recorded.as_ref().map(|tenure| tenure.id)
     }
 
     fn is_used(&self) -> bool {
@@ -160,8 +161,10 @@ impl<K: Kernel> Ownership<K> {
                 self.moving.insert(address, old);
             }
         }
+
         self.assignments.remove(&address);
         self.companions.remove(&address);
+
         let Some((lease, companions)) = to else { return };
         let state = self.state(lease);
         state.assigned.insert(address);
@@ -176,13 +179,18 @@ impl<K: Kernel> Ownership<K> {
 
     /// Notes a version of a Lease; `node` is this node's name. Returns whether the kind of holder has changed.
     pub fn observe(&mut self, name: &LeaseName, lease: &Snapshot, node: &str) -> bool {
-        let (state, Record { holder, renewed, .. }) = (self.state(name), &lease.record);
+        let Record { holder, renewed, .. } = &lease.record;
+        let state = self.state(name);
+
         let is_update = state.renewed.replace(*renewed).is_some_and(|last| last != *renewed);
         state.is_active |= is_update && state.holder == Holder::Peer && holder != node;
-        let holder = match lease.is_legacy {
-            _ if holder.is_empty() || holder == node => Holder::None,
-            true => Holder::Legacy,
-            false => Holder::Peer,
+
+        let holder = if holder.is_empty() || holder == node {
+            Holder::None
+        } else if lease.is_legacy {
+            Holder::Legacy
+        } else {
+            Holder::Peer
         };
         std::mem::replace(&mut state.holder, holder) != holder
     }
@@ -207,7 +215,10 @@ impl<K: Kernel> Ownership<K> {
     ) -> bool {
         self.expire(lease);
         self.state(lease).is_kept = true;
-        if let Some(tenure) = self.tenure(lease).filter(|it| it.term.epoch == term.epoch) {
+
+        if let Some(tenure) = self.tenure(lease)
+            && tenure.term.epoch == term.epoch
+        {
             let is_new = self.accept(lease, &tenure.uid.clone(), term);
             if let Some(text) = registry {
                 self.inherit_unrecorded(lease, text);
@@ -215,13 +226,18 @@ impl<K: Kernel> Ownership<K> {
             return is_new;
         }
 
-        let entry = registry.map(|text| Registry::latest_entry(text, lease));
-        let known = entry.as_ref().and_then(Option::as_ref).map(|entry| entry.uid.as_str());
-        self.accept(lease, known.filter(|_| uid.is_empty()).unwrap_or(uid), term);
+        let entry = registry.and_then(|text| Registry::latest_entry(text, lease));
+        let uid = match &entry {
+            Some(entry) if uid.is_empty() => entry.uid.as_str(),
+            _ => uid,
+        };
+        self.accept(lease, uid, term);
+
         let state = self.state(lease);
         let Some(tenure) = state.tenure.clone() else { return false };
         let addresses = match entry {
-            Some(entry) => entry.map(|entry| entry.addresses).unwrap_or_default(),
+            Some(entry) => entry.addresses,
+            None if registry.is_some() => BTreeSet::new(),
             None => state.assigned.iter().copied().collect(),
         };
         let lease = lease.clone();
@@ -255,31 +271,40 @@ impl<K: Kernel> Ownership<K> {
     fn accept(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
         self.expire(lease);
         self.tenures += 1;
-        let (id, since) = (self.tenures, self.now());
+        let id = self.tenures;
+        let since = self.now();
+
         let state = self.state(lease);
-        let Some(tenure) =
-            state.tenure.as_mut().filter(|it| it.uid == uid && it.term.epoch == term.epoch)
-        else {
+        let continued = state
+            .tenure
+            .as_mut()
+            .filter(|tenure| tenure.uid == uid && tenure.term.epoch == term.epoch);
+        let Some(tenure) = continued else {
             state.tenure = Some(Tenure { id, since, uid: uid.to_owned(), term });
             return true;
         };
+
         tenure.term = term;
         if state.is_recorded() {
             state.recorded.clone_from(&state.tenure);
             let granted = state.granted.clone();
-            let terms: Vec<_> = match granted.len() == self.grants.len() {
-                // One Lease for all addresses, which need no lookups then.
-                true => {
-                    self.grants.iter().map(|(it, &epoch)| (*it, Term { epoch, ..term })).collect()
-                }
-                false => granted
-                    .iter()
-                    .filter_map(|it| Some((*it, self.granted_term(it, term)?)))
-                    .collect(),
-            };
-            log_failure(self.kernel.offer_all(&terms));
+            self.extend_all(&granted, term);
         }
         false
+    }
+
+    /// Passes a Lease's term to the kernel for the addresses that are `granted` under it.
+    fn extend_all(&mut self, granted: &CowSet<IpAddr>, term: Term) {
+        let terms: Vec<_> = if granted.len() == self.grants.len() {
+            // One Lease for all addresses, which need no lookups then.
+            self.grants.iter().map(|(address, &epoch)| (*address, Term { epoch, ..term })).collect()
+        } else {
+            granted
+                .iter()
+                .filter_map(|address| Some((*address, self.granted_term(address, term)?)))
+                .collect()
+        };
+        log_failure(self.kernel.offer_all(&terms));
     }
 
     /// Ends the tenure of a Lease.
@@ -302,17 +327,19 @@ impl<K: Kernel> Ownership<K> {
     /// Revokes the grants that have expired, or that another node should have.
     pub fn refresh(&mut self) {
         let held = self.leases.iter().filter(|(_, state)| state.tenure.is_some());
-        for lease in held.map(|(lease, _)| Arc::clone(lease)).collect::<Vec<_>>() {
+        let held: Vec<_> = held.map(|(lease, _)| Arc::clone(lease)).collect();
+        for lease in held {
             self.expire(&lease);
         }
+
         let moved = self.moving.keys().filter(|address| {
             self.assignments.get(address).is_none_or(|lease| self.holder(lease) != Holder::None)
         });
-        let contested = self
-            .companions
-            .keys()
-            .filter(|it| self.grants.contains_key(it) && self.legacy_companion(it).is_some());
-        for address in moved.chain(contested).copied().collect::<Vec<_>>() {
+        let contested = self.companions.keys().filter(|address| {
+            self.grants.contains_key(address) && self.legacy_companion(address).is_some()
+        });
+        let revoked: Vec<_> = moved.chain(contested).copied().collect();
+        for address in revoked {
             log_failure(self.revoke(&address));
         }
     }
@@ -367,7 +394,10 @@ impl<K: Kernel> Ownership<K> {
     pub(super) fn claims(&self) -> Vec<Claim> {
         let claims = self.leases.iter().filter_map(|(lease, state)| {
             let tenure = state.tenure.clone()?;
-            let new = state.assigned.difference(&state.granted).filter(|it| self.is_claimable(it));
+            let new = state
+                .assigned
+                .difference(&state.granted)
+                .filter(|address| self.is_claimable(address));
             let addresses = state.granted.iter().chain(new).copied().collect();
             Some(Claim {
                 lease: (**lease).clone(),
@@ -382,14 +412,19 @@ impl<K: Kernel> Ownership<K> {
 
     /// Grants what the registry has accepted, as far as it is still wanted.
     pub(super) fn commit(&mut self, Claim { lease, tenure, addresses, .. }: &Claim) {
-        let Some(current) = self.tenure(lease).filter(|it| it.id == tenure.id).cloned() else {
+        let Some(current) = self.tenure(lease).filter(|current| current.id == tenure.id).cloned()
+        else {
             self.has_surplus |= !addresses.is_empty();
             return;
         };
-        let (term, state) = (current.term, self.state(lease));
-        let (was_recorded, granted, assigned) =
-            (state.is_recorded(), state.granted.clone(), state.assigned.clone());
+
+        let term = current.term;
+        let state = self.state(lease);
+        let was_recorded = state.is_recorded();
+        let granted = state.granted.clone();
+        let assigned = state.assigned.clone();
         state.recorded = Some(current);
+
         for address in granted.iter() {
             if !addresses.contains(address) {
                 log_failure(self.revoke(address));
@@ -397,6 +432,7 @@ impl<K: Kernel> Ownership<K> {
                 self.extend(address, term);
             }
         }
+
         for address in addresses.iter().filter(|address| !granted.contains(address)) {
             if !assigned.contains(address) || self.legacy_companion(address).is_some() {
                 self.has_surplus = true;
@@ -422,7 +458,9 @@ impl<K: Kernel> Ownership<K> {
     pub(super) fn is_claimable(&self, address: &IpAddr) -> bool {
         let Some(companions) = self.companions.get(address) else { return true };
         let tenure = self.assignments.get(address).and_then(|lease| self.tenure(lease));
-        let is_overdue = tenure.is_some_and(|it| it.since + self.timing.request() <= self.now());
+        let is_overdue =
+            tenure.is_some_and(|tenure| tenure.since + self.timing.request() <= self.now());
+
         let is_secured = |lease| {
             self.tenure(lease).is_some()
                 || self.is_used(lease) && self.holder(lease) == Holder::Peer
@@ -454,7 +492,10 @@ impl<K: Kernel> Ownership<K> {
     fn revoke_all(&mut self, lease: &LeaseName) -> io::Result<()> {
         let granted = Vec::from_iter(self.state(lease).granted.iter().copied());
         self.kernel.withdraw_all(&granted)?;
-        granted.iter().for_each(|address| self.remove_grant(address));
+
+        for address in &granted {
+            self.remove_grant(address);
+        }
         let state = self.state(lease);
         state.recorded = None;
         state.is_active |= !granted.is_empty();
@@ -469,9 +510,8 @@ impl<K: Kernel> Ownership<K> {
     }
 
     fn remove_grant(&mut self, address: &IpAddr) {
-        if let Some(lease) =
-            self.moving.remove(address).or_else(|| self.assignments.get(address).cloned())
-        {
+        let lease = self.moving.remove(address).or_else(|| self.assignments.get(address).cloned());
+        if let Some(lease) = lease {
             self.state(&lease).granted.remove(address);
         }
         self.grants.remove(address);
@@ -484,7 +524,10 @@ impl<K: Kernel> Ownership<K> {
 
     /// A late watch event does not count against a running tenure.
     fn holder(&self, lease: &LeaseName) -> Holder {
-        self.leases.get(lease).filter(|it| it.tenure.is_none()).map_or(Holder::None, |it| it.holder)
+        match self.leases.get(lease) {
+            Some(state) if state.tenure.is_none() => state.holder,
+            _ => Holder::None,
+        }
     }
 
     fn is_used(&self, lease: &LeaseName) -> bool {
@@ -492,9 +535,10 @@ impl<K: Kernel> Ownership<K> {
     }
 
     fn key(&self, lease: &LeaseName) -> Arc<LeaseName> {
-        self.leases
-            .get_key_value(lease)
-            .map_or_else(|| Arc::new(lease.clone()), |(key, _)| Arc::clone(key))
+        match self.leases.get_key_value(lease) {
+            Some((key, _)) => Arc::clone(key),
+            None => Arc::new(lease.clone()),
+        }
     }
 
     fn state(&mut self, lease: &LeaseName) -> &mut LeaseState {

@@ -36,17 +36,17 @@ impl Contest {
         self.contenders.iter().map(|(node, heard)| (node.as_str(), *heard))
     }
 
-    /// This host's claim has changed.
+    /// Starts over, because this host's claim has changed.
     pub(super) fn restart(&mut self) {
         self.progress = Progress::Unsent;
     }
 
-    /// Some host has won, and answers.
+    /// Ends the contest, because some host has won and answers.
     pub(super) fn decide(&mut self) {
         self.contenders.clear();
     }
 
-    /// The claim is in a message. Returns whether it is the first.
+    /// Notes that the claim is in a message. Returns whether that message is the first.
     pub(super) fn send(&mut self) -> bool {
         let is_first = self.progress == Progress::Unsent;
         if is_first {
@@ -62,17 +62,26 @@ impl Contest {
             Progress::Sending => as_of + self.delay,
             Progress::ListeningUntil(until) => until,
         };
-        let until = Some(until).filter(|until| as_of < *until);
-        self.progress = until.map_or(Progress::Complete, Progress::ListeningUntil);
-        until
+
+        if as_of < until {
+            self.progress = Progress::ListeningUntil(until);
+            Some(until)
+        } else {
+            self.progress = Progress::Complete;
+            None
+        }
     }
 
     /// Notes another agent's claim. Returns whether a contender has withdrawn.
     pub(super) fn hear(&mut self, now: Duration, from: &str, kind: ClaimKind) -> bool {
         match kind {
-            ClaimKind::Taking => _ = self.contenders.insert(from.to_owned(), now),
+            ClaimKind::Taking => {
+                self.contenders.insert(from.to_owned(), now);
+            }
             ClaimKind::Held | ClaimKind::Kept => {
-                self.contenders.get_mut(from).into_iter().for_each(|heard| *heard = now);
+                if let Some(heard) = self.contenders.get_mut(from) {
+                    *heard = now;
+                }
             }
             ClaimKind::Veto | ClaimKind::Delay => {}
             ClaimKind::Intent

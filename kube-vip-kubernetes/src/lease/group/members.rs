@@ -108,30 +108,38 @@ impl Members {
 
     /// Returns whether the delegates have changed.
     pub(super) fn set(&mut self, members: BTreeMap<String, bool>) -> bool {
-        let roll = |all: &Self| {
-            let delegates = all.delegates.iter().map(|(name, it)| (name.clone(), it.is_expected));
-            (all.is_delegate, delegates.collect::<Vec<_>>())
-        };
-        let before = roll(self);
-        // All agents compute the same order, in which a new node displaces at most one delegate.
-        let position = |name: &str, is_expected: bool| (!is_expected, LeaseId(0).score(name));
+        let before = self.roster();
+
         let own = position(&self.node, true);
-        let mut positions: Vec<_> =
-            members.iter().map(|(name, it)| position(name, *it)).chain([own]).collect();
+        let mut positions: Vec<_> = members
+            .iter()
+            .map(|(name, is_expected)| position(name, *is_expected))
+            .chain([own])
+            .collect();
         positions.sort_unstable();
-        let is_delegate = |it| positions.get(self.max_delegates).is_none_or(|first| it < *first);
+        let first_quiet = positions.get(self.max_delegates);
+        let is_delegate = |position| first_quiet.is_none_or(|first| position < *first);
         self.is_delegate = is_delegate(own);
 
         let mut known = std::mem::take(&mut self.quiet);
         known.append(&mut self.delegates);
         for (name, is_expected) in members {
             let member = Member { is_expected, ..known.remove(&name).unwrap_or_default() };
-            match is_delegate(position(&name, is_expected)) {
-                true => self.delegates.insert(name, member),
-                false => self.quiet.insert(name, member),
-            };
+            if is_delegate(position(&name, is_expected)) {
+                self.delegates.insert(name, member);
+            } else {
+                self.quiet.insert(name, member);
+            }
         }
-        roll(self) != before
+
+        self.roster() != before
+    }
+
+    /// Whether this agent is a delegate, and the other delegates with whether each is expected to run.
+    fn roster(&self) -> (bool, Vec<(String, bool)>) {
+        let delegates =
+            self.delegates.iter().map(|(name, member)| (name.clone(), member.is_expected));
+        (self.is_delegate, delegates.collect())
     }
 
     fn get(&self, node: &str) -> Option<&Member> {
@@ -149,7 +157,8 @@ impl Members {
     }
 
     pub(super) fn links_of(&self, node: &str) -> Vec<u32> {
-        self.get(node).into_iter().flat_map(|it| it.links.keys()).copied().collect()
+        let Some(member) = self.get(node) else { return Vec::new() };
+        member.links.keys().copied().collect()
     }
 
     /// Notes a message. Returns whether that may change a decision on any Lease; `None` if the sender is unknown.
@@ -160,19 +169,31 @@ impl Members {
         link: Option<u32>,
         has_api: bool,
     ) -> Option<bool> {
-        let (lifetime, is_delegate) = (self.lifetime(), self.delegates.contains_key(from));
+        let lifetime = self.lifetime();
+        let is_delegate = self.delegates.contains_key(from);
         let member = self.get_mut(from)?;
-        let before = (member.is_live(now, lifetime), member.has_api, member.links.len());
+
+        let was_live = member.is_live(now, lifetime);
+        let had_api = member.has_api;
+        let link_count = member.links.len();
+
         member.was_down = false;
         member.ignores_probes |= member.liveness == Liveness::Down;
-        if member.heard.is_none() || is_delegate && !before.0 {
+
+        if member.heard.is_none() || is_delegate && !was_live {
             // Silence on all paths says nothing against a link.
-            member.links.values_mut().for_each(|heard| *heard = Some(now));
+            for heard in member.links.values_mut() {
+                *heard = Some(now);
+            }
         }
-        member.links.extend(link.map(|link| (link, Some(now))));
+        if let Some(link) = link {
+            member.links.insert(link, Some(now));
+        }
         member.links.retain(|_, heard| heard.is_none_or(|heard| now < heard + 2 * lifetime));
-        (member.heard, member.has_api) = (member.heard.max(Some(now)), has_api);
-        let has_changed = before != (true, has_api, member.links.len());
+
+        member.heard = member.heard.max(Some(now));
+        member.has_api = has_api;
+        let has_changed = !was_live || had_api != has_api || link_count != member.links.len();
         self.last_message = self.last_message.max(Some(now));
         Some(is_delegate && has_changed)
     }
@@ -190,7 +211,9 @@ impl Members {
         }
         member.was_down = liveness == Liveness::Unknown && (member.was_down || member.is_down());
         member.ignores_probes &= liveness == Liveness::Down;
-        Some(std::mem::replace(&mut member.liveness, liveness)).filter(|it| *it != liveness)
+
+        let previous = std::mem::replace(&mut member.liveness, liveness);
+        (previous != liveness).then_some(previous)
     }
 
     /// The other delegates; in a small group, all other agents.
@@ -198,7 +221,7 @@ impl Members {
         self.delegates.keys()
     }
 
-    /// Whether this agent is one.
+    /// Whether this agent is a delegate.
     pub(crate) fn is_delegate(&self) -> bool {
         self.is_delegate
     }
@@ -214,9 +237,10 @@ impl Members {
 
     /// This agent's message interval while it holds nothing.
     pub(super) fn heartbeat(&self) -> Duration {
-        match self.is_delegate {
-            true => HEARTBEAT * self.heartbeat_factor(),
-            false => HEARTBEAT * self.len().div_ceil(MESSAGES_PER_HEARTBEAT) as u32,
+        if self.is_delegate {
+            HEARTBEAT * self.heartbeat_factor()
+        } else {
+            HEARTBEAT * self.len().div_ceil(MESSAGES_PER_HEARTBEAT) as u32
         }
     }
 
@@ -237,12 +261,12 @@ impl Members {
     }
 
     pub(super) fn is_live(&self, now: Duration, node: &str) -> bool {
-        self.get(node).is_some_and(|it| it.is_live(now, self.lifetime()))
+        self.get(node).is_some_and(|member| member.is_live(now, self.lifetime()))
     }
 
     /// Whether an agent is not heard, although it would be if it ran.
     pub(super) fn is_absent(&self, now: Duration, node: &str) -> bool {
-        !self.is_live(now, node) && self.quiet.get(node).is_none_or(|it| !it.is_expected)
+        !self.is_live(now, node) && self.quiet.get(node).is_none_or(|member| !member.is_expected)
     }
 
     /// Whether the node's kernel has stopped answering.
@@ -251,7 +275,7 @@ impl Members {
     }
 
     pub(crate) fn is_up(&self, node: &str) -> bool {
-        self.get(node).is_some_and(|it| it.liveness == Liveness::Up)
+        self.get(node).is_some_and(|member| member.liveness == Liveness::Up)
     }
 
     pub(super) fn last_up(&self, node: &str) -> Option<Duration> {
@@ -260,20 +284,21 @@ impl Members {
 
     /// Whether only messages can show that the node is alive.
     pub(crate) fn lacks_probes(&self, node: &str) -> bool {
-        self.get(node).is_none_or(|it| it.liveness == Liveness::Unknown || it.ignores_probes)
+        self.get(node)
+            .is_none_or(|member| member.liveness == Liveness::Unknown || member.ignores_probes)
     }
 
     pub(crate) fn is_on(&self, node: &str, links: &BTreeSet<u32>) -> bool {
-        self.get(node).is_some_and(|it| it.is_on(links))
+        self.get(node).is_some_and(|member| member.is_on(links))
     }
 
     pub(super) fn reaches_api(&self, node: &str) -> bool {
-        self.get(node).is_some_and(|it| it.has_api)
+        self.get(node).is_some_and(|member| member.has_api)
     }
 
     pub(crate) fn has_api(&self, now: Duration, except: Option<&str>) -> bool {
         let mut others = self.delegates.iter().filter(|(name, _)| Some(name.as_str()) != except);
-        others.any(|(_, it)| it.has_api && it.is_live(now, self.lifetime()))
+        others.any(|(_, member)| member.has_api && member.is_live(now, self.lifetime()))
     }
 
     /// The last proof that this host receives.
@@ -288,7 +313,7 @@ impl Members {
 
     /// Whether a delegate that should run is not heard.
     pub(super) fn is_incomplete(&self, now: Duration) -> bool {
-        self.counted(now).any(|(_, it)| !it.is_live(now, self.lifetime()))
+        self.counted(now).any(|(_, member)| !member.is_live(now, self.lifetime()))
     }
 
     pub(super) fn is_isolated(&self, now: Duration) -> bool {
@@ -298,28 +323,34 @@ impl Members {
     /// This host's position among the successors of a Lease. Delegates come first.
     pub(crate) fn rank(&self, now: Duration, lease: LeaseId, holder: Option<&str>) -> usize {
         let own = lease.score(&self.node);
-        let rivals = self
-            .delegates
-            .iter()
-            .filter(|(name, it)| Some(name.as_str()) != holder && it.is_live(now, self.lifetime()));
+        let rivals = self.delegates.iter().filter(|(name, member)| {
+            Some(name.as_str()) != holder && member.is_live(now, self.lifetime())
+        });
         if self.is_delegate {
             return rivals.filter(|(name, _)| lease.score(name) > own).count();
         }
+
         // Scores are uniform, so this is about the number of better ones.
-        rivals.count() + ((u128::from(!own) * (self.quiet.len() as u128 + 1)) >> u64::BITS) as usize
+        let better_quiet = (u128::from(!own) * (self.quiet.len() as u128 + 1)) >> u64::BITS;
+        rivals.count() + better_quiet as usize
     }
 
     /// The delegates that have a vote.
     fn counted(&self, now: Duration) -> impl Iterator<Item = (&String, &Member)> {
         let lifetime = self.lifetime();
-        self.delegates.iter().filter(move |(_, it)| it.is_expected || it.is_live(now, lifetime))
+        self.delegates
+            .iter()
+            .filter(move |(_, member)| member.is_expected || member.is_live(now, lifetime))
     }
 
     /// The last moment at which this host was known to be in a majority.
     fn majority_heard(&self, now: Duration) -> Option<Duration> {
-        let mut heard: Vec<_> = self.counted(now).map(|(_, it)| it.heard).collect();
+        let mut heard: Vec<_> = self.counted(now).map(|(_, member)| member.heard).collect();
         heard.sort_unstable_by(|one, other| other.cmp(one));
-        *heard.get(heard.len().div_ceil(2).checked_sub(1)?)?
+
+        let others_needed = heard.len().div_ceil(2);
+        let last_needed = others_needed.checked_sub(1)?;
+        *heard.get(last_needed)?
     }
 
     pub(crate) fn rule(&self, now: Duration, links: &BTreeSet<u32>) -> Rule {
@@ -329,14 +360,16 @@ impl Members {
         if self.counted(now).next().is_none() {
             return Rule::Alone;
         }
+
         let mut all = self.delegates.values().chain(self.quiet.values());
-        if !links.is_empty() && all.any(|it| it.is_on(links)) {
+        if !links.is_empty() && all.any(|member| member.is_on(links)) {
             return Rule::Link;
         }
         if self.majority_heard(now).is_some_and(|heard| now < heard + self.lifetime()) {
             return if links.is_empty() { Rule::Majority } else { Rule::UnverifiedLink };
         }
-        let silent = self.counted(now).filter(|(_, it)| !it.is_live(now, self.lifetime()));
+
+        let silent = self.counted(now).filter(|(_, member)| !member.is_live(now, self.lifetime()));
         let silent: Vec<&str> = silent.map(|(name, _)| name.as_str()).take(3).collect();
         Rule::Strict(format!(
             "no messages from the agent on {}; if this lasts, allow UDP to vip_peerport between the nodes",
@@ -356,6 +389,12 @@ impl Members {
             Rule::Strict(_) => None,
         }
     }
+}
+
+/// The sort key that selects the delegates. All agents compute the same order, in which a new node displaces at most
+/// one delegate.
+fn position(name: &str, is_expected: bool) -> (bool, u64) {
+    (!is_expected, LeaseId(0).score(name))
 }
 
 #[cfg(test)]

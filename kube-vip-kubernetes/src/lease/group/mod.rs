@@ -21,7 +21,7 @@ pub use self::members::{Liveness, Rule};
 use self::seat::REPEATS;
 pub(super) use self::seat::{Check, Rival, Seat};
 pub use self::seat::{CheckRequest, Responder};
-use super::claim::{CLAIM_LIFETIME, ClaimKind, HEARTBEAT, LeaseId, Message};
+use super::claim::{CLAIM_LIFETIME, Claim, ClaimKind, HEARTBEAT, LeaseId, Message};
 
 /// The interval between messages while there is news.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(25);
@@ -33,9 +33,10 @@ const SIGNS_OF_LIFE: u8 = 12;
 /// The message interval of a host that keeps a Lease while agents are missing. It bounds the overlap after a partition.
 const SEARCH_INTERVAL: Duration = BEAT;
 
-/// The group is polled with every heartbeat, so a longer gap is a pause of the process. Reading the messages that have
-/// queued up takes less than the second time.
+/// The group is polled with every heartbeat, so a longer gap is a pause of the process.
 const PAUSE: Duration = LATE_ROUND;
+
+/// Reading the messages that have queued up during a pause takes less than this.
 const BACKLOG_TIME: Duration = Duration::from_millis(100);
 
 /// How long a Lease is remembered that this host has no election for.
@@ -109,7 +110,7 @@ impl Group {
             if self.members.is_delegate() {
                 self.next_heartbeat = Duration::ZERO;
             }
-            self.change_all();
+            self.mark_all_changed();
         }
     }
 
@@ -120,8 +121,9 @@ impl Group {
 
     /// Sets the reason why some agent would not know that a Lease is kept.
     pub fn set_obstacle(&mut self, obstacle: Option<String>) {
-        if std::mem::replace(&mut self.members.obstacle, obstacle) != self.members.obstacle {
-            self.change_all();
+        if self.members.obstacle != obstacle {
+            self.members.obstacle = obstacle;
+            self.mark_all_changed();
         }
     }
 
@@ -144,7 +146,9 @@ impl Group {
 
     /// A follower that has lost one of a Lease's links announces itself as a reserve.
     pub fn set_lost_link(&mut self, lease: LeaseId, is_lost: bool) {
-        if std::mem::replace(&mut self.seat(lease).has_lost_link, is_lost) != is_lost {
+        let seat = self.seat(lease);
+        if seat.has_lost_link != is_lost {
+            seat.has_lost_link = is_lost;
             self.changed.insert(lease);
         }
     }
@@ -200,7 +204,8 @@ impl Group {
     /// Continues from an earlier process on this host, which knew this epoch.
     pub fn restore(&mut self, now: Duration, lease: LeaseId, epoch: u32, was_owner: bool) {
         let seat = self.seat(lease);
-        (seat.restored, seat.highest) = (Some((now, was_owner)), Some(epoch));
+        seat.restored = Some((now, was_owner));
+        seat.highest = Some(epoch);
         seat.expires = Some(now + UNUSED_LIFETIME);
     }
 
@@ -211,39 +216,51 @@ impl Group {
 
     /// The arguments for [`Self::restore`].
     pub fn epochs(&self) -> impl Iterator<Item = (LeaseId, u32, bool)> {
-        let seats = self.seats.iter().filter(|(_, it)| !it.is_foreign);
-        seats.filter_map(|(lease, it)| Some((*lease, it.highest?, it.is_owner() || it.was_owner())))
+        let seats = self.seats.iter().filter(|(_, seat)| !seat.is_foreign);
+        seats.filter_map(|(lease, seat)| {
+            let epoch = seat.highest?;
+            Some((*lease, epoch, seat.is_owner() || seat.was_owner()))
+        })
     }
 
     /// Handles an authenticated message. `link` is the interface, if it came as a frame on the link.
     pub fn receive(&mut self, now: Duration, from: &str, link: Option<u32>, message: &Message) {
-        let heard = self.arrival(now);
+        let heard = self.note_activity(now);
         let was_absent = self.members.is_absent(now, from);
         let Some(has_changed) = self.members.hear(heard, from, link, message.has_api) else {
             return;
         };
+
         if has_changed {
-            self.change_all();
+            self.mark_all_changed();
         }
         if was_absent && self.holds_any() {
             self.next_heartbeat = self.next_heartbeat.min(self.next_message);
         }
+
         for (lease, claim) in &message.claims {
-            if claim.kind == ClaimKind::Kept {
-                // The Lease may have been deleted without its owner's knowledge. Its addresses are still in use.
-                let seat = self.seats.entry(*lease).or_insert_with(Seat::unused);
-                seat.expires = seat.expires.map(|_| now + UNUSED_LIFETIME);
+            self.hear_claim(now, from, *lease, *claim);
+        }
+    }
+
+    fn hear_claim(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
+        if claim.kind == ClaimKind::Kept {
+            // The Lease may have been deleted without its owner's knowledge. Its addresses are still in use.
+            let seat = self.seats.entry(lease).or_insert_with(Seat::unused);
+            if let Some(expires) = &mut seat.expires {
+                *expires = now + UNUSED_LIFETIME;
             }
-            let Some(seat) = self.seats.get_mut(lease) else {
-                self.early_claims.hear(now, from, *lease, *claim);
-                continue;
-            };
-            if seat.hear(now, from, *claim, &self.members) {
-                self.changed.insert(*lease);
-            }
-            if seat.has_news() {
-                self.news.insert(*lease);
-            }
+        }
+
+        let Some(seat) = self.seats.get_mut(&lease) else {
+            self.early_claims.hear(now, from, lease, claim);
+            return;
+        };
+        if seat.hear(now, from, claim, &self.members) {
+            self.changed.insert(lease);
+        }
+        if seat.has_news() {
+            self.news.insert(lease);
         }
     }
 
@@ -256,7 +273,7 @@ impl Group {
             self.signs_of_life = SIGNS_OF_LIFE;
         }
         if liveness == Liveness::Down || before == Liveness::Down {
-            self.change_all();
+            self.mark_all_changed();
         }
     }
 
@@ -265,7 +282,7 @@ impl Group {
         let watching = self.seats.values().filter(|seat| seat.is_successor);
         let rivals = watching.filter_map(|seat| seat.rival.as_ref());
         let mut nodes: BTreeSet<&String> =
-            rivals.filter(|it| it.claim.kind.is_active()).map(|it| &it.node).collect();
+            rivals.filter(|rival| rival.claim.kind.is_active()).map(|rival| &rival.node).collect();
         if self.holds_any() {
             nodes.extend(self.members.delegates());
         }
@@ -274,13 +291,15 @@ impl Group {
 
     /// The message to send now, if any.
     pub fn poll(&mut self, now: Duration) -> Option<Message> {
-        self.arrival(now);
+        self.note_activity(now);
         self.early_claims.expire(now);
+
         let is_heartbeat = self.next_heartbeat <= now;
         let is_due = self.has_news() && self.next_message <= now || self.next_search <= now;
         if !is_heartbeat && !is_due {
             return None;
         }
+
         let mut leases = std::mem::take(&mut self.news);
         if is_heartbeat {
             self.seats.retain(|_, seat| seat.expires.is_none_or(|time| now < time));
@@ -290,16 +309,20 @@ impl Group {
         if self.seats.values().any(|seat| seat.is_owner() || seat.is(ClaimKind::Taking)) {
             self.next_heartbeat = self.next_heartbeat.min(now + HEARTBEAT);
         }
+
         let mut claims = Vec::new();
         for lease in leases {
             let Some(seat) = self.seats.get_mut(&lease) else { continue };
             claims.extend(seat.statements(now).map(|claim| (lease, claim)));
-            self.news.extend(seat.has_news().then_some(lease));
+            if seat.has_news() {
+                self.news.insert(lease);
+            }
             if seat.is(ClaimKind::Taking) && seat.contest.send() {
                 self.contests.insert(lease);
                 self.next_catch_up = Duration::ZERO;
             }
         }
+
         self.signs_of_life = self.signs_of_life.saturating_sub(1);
         self.next_message = now + REPEAT_INTERVAL;
         let searches = self.kept() > 0 && self.members.is_incomplete(now);
@@ -326,7 +349,9 @@ impl Group {
             let due = self.seats.get_mut(lease).and_then(|seat| seat.contest.caught_up(as_of));
             match due {
                 Some(due) => self.next_catch_up = self.next_catch_up.min(due),
-                None => _ = self.changed.insert(*lease),
+                None => {
+                    self.changed.insert(*lease);
+                }
             }
             due.is_some()
         });
@@ -338,19 +363,26 @@ impl Group {
         let mut checks: Vec<_> = requested
             .filter_map(|lease| Some(self.seats.get(&lease)?.request(lease, false)))
             .collect();
+
         if self.next_kept_check <= now {
             self.next_kept_check = now + HEARTBEAT;
-            let is_isolated = self.members.is_isolated(now);
-            let (last, seats) = (self.last_kept_check, &self.seats);
-            let in_turn = seats.range(last..).filter(|(lease, _)| **lease != last);
-            let due = in_turn.chain(seats.range(..=last));
-            let due = due.filter(|(_, seat)| seat.needs_kept_check(now, is_isolated));
-            for (lease, seat) in due.take(KEPT_CHECKS) {
-                checks.push(seat.request(*lease, true));
-                self.last_kept_check = *lease;
-            }
+            self.add_kept_checks(now, &mut checks);
         }
         checks
+    }
+
+    /// Adds periodic checks of kept Leases, round-robin from the one after the last that was checked.
+    fn add_kept_checks(&mut self, now: Duration, checks: &mut Vec<CheckRequest>) {
+        let is_isolated = self.members.is_isolated(now);
+        let last = self.last_kept_check;
+        let after_last = self.seats.range(last..).filter(|(lease, _)| **lease != last);
+        let in_turn = after_last.chain(self.seats.range(..=last));
+        let due = in_turn.filter(|(_, seat)| seat.needs_kept_check(now, is_isolated));
+
+        for (lease, seat) in due.take(KEPT_CHECKS) {
+            checks.push(seat.request(*lease, true));
+            self.last_kept_check = *lease;
+        }
     }
 
     /// Reports a check that began at `started`.
@@ -366,7 +398,7 @@ impl Group {
     pub fn hear_link(&mut self, now: Duration) {
         let last = self.members.heard_link.replace(now);
         if last.is_none_or(|last| last + HEARTBEAT / 2 <= now) {
-            self.change_all();
+            self.mark_all_changed();
         }
     }
 
@@ -375,7 +407,7 @@ impl Group {
         self.members.heard_link = Some(now);
         let last = self.members.heard_gateway.replace(now);
         if last.is_none_or(|last| last + HEARTBEAT / 2 <= now) {
-            self.change_all();
+            self.mark_all_changed();
         }
     }
 
@@ -397,11 +429,13 @@ impl Group {
 
     /// The Leases of this host under which another agent has answered too. Their addresses must be announced again.
     pub fn take_contested(&mut self) -> Vec<LeaseId> {
-        let contested = self
-            .seats
-            .iter_mut()
-            .filter_map(|(lease, seat)| std::mem::take(&mut seat.was_contested).then_some(*lease));
-        contested.collect()
+        let mut contested = Vec::new();
+        for (lease, seat) in &mut self.seats {
+            if std::mem::take(&mut seat.was_contested) {
+                contested.push(*lease);
+            }
+        }
+        contested
     }
 
     /// Whether a message is waiting to be sent or repeated.
@@ -418,7 +452,7 @@ impl Group {
     pub fn is_holder(&self, node: &str) -> bool {
         let followed = self.seats.values().filter(|seat| !seat.is_owner());
         let mut rivals = followed.filter_map(|seat| seat.rival.as_ref());
-        rivals.any(|it| it.node == node && it.claim.kind.is_active())
+        rivals.any(|rival| rival.node == node && rival.claim.kind.is_active())
     }
 
     /// The number of Leases that this host owns without a current record.
@@ -429,13 +463,17 @@ impl Group {
     /// Whether another agent may still answer under a Lease without renewing it.
     pub fn is_kept_elsewhere(&self, now: Duration, lease: LeaseId, duration: Duration) -> bool {
         let rival = self.seats.get(&lease).and_then(|seat| seat.rival.as_ref());
-        rival.is_some_and(|it| it.claim.kind == ClaimKind::Kept && now < it.expiry(duration))
+        rival.is_some_and(|rival| {
+            rival.claim.kind == ClaimKind::Kept && now < rival.expiry(duration)
+        })
     }
 
     /// Since when the requests for all Leases have failed.
     pub fn api_failed(&self) -> Option<Duration> {
-        let failures = self.seats.values().filter(|it| !it.has_api).filter_map(|it| it.api_failed);
-        let since = failures.min().filter(|_| !self.has_api())?;
+        if self.has_api() {
+            return None;
+        }
+        let since = self.seats.values().filter_map(|seat| seat.api_failed).min()?;
         Some(self.inherited_outage.unwrap_or(since))
     }
 
@@ -467,18 +505,21 @@ impl Group {
                           upgrade it, or let it patch Nodes";
             return Rule::Strict(reason.to_owned());
         }
+
         let used = self.seats.values().filter(|seat| seat.expires.is_none());
         let links: BTreeSet<_> = used.map(|seat| &seat.links).collect();
         let rules = links.into_iter().map(|links| self.members.rule(now, links));
         rules.max().unwrap_or_else(|| self.members.rule(now, &BTreeSet::new()))
     }
 
-    /// The earliest time at which a message that is read now can have arrived. It may have waited through a pause.
-    fn arrival(&mut self, now: Duration) -> Duration {
+    /// Notes that the process runs. Returns the earliest time at which a message that is read now can have arrived,
+    /// since it may have waited through a pause.
+    fn note_activity(&mut self, now: Duration) -> Duration {
         let last_active = std::mem::replace(&mut self.last_active, now);
         if last_active + PAUSE < now {
             self.pause = last_active..now + BACKLOG_TIME;
         }
+
         if self.pause.contains(&now) && !self.pause.start.is_zero() {
             self.pause.start
         } else {
@@ -494,7 +535,7 @@ impl Group {
         self.seats.values().any(Seat::offers_api)
     }
 
-    fn change_all(&mut self) {
+    fn mark_all_changed(&mut self) {
         self.changed.extend(self.seats.keys());
     }
 
@@ -515,11 +556,20 @@ impl Group {
         seat.expires = None;
         let offered_api = seat.offers_api();
         let was_successor = seat.is_successor;
+
         let result = step(seat, &self.members);
+
         self.has_new_role |= seat.is_successor != was_successor;
-        self.inherited_outage.take_if(|_| seat.has_api);
-        self.news.extend(seat.has_news().then_some(lease));
-        self.requested_checks.extend(std::mem::take(&mut seat.wants_check).then_some(lease));
+        if seat.has_api {
+            self.inherited_outage = None;
+        }
+        if seat.has_news() {
+            self.news.insert(lease);
+        }
+        if std::mem::take(&mut seat.wants_check) {
+            self.requested_checks.insert(lease);
+        }
+
         if offered_api && !seat.offers_api() && !self.offers_api() && self.is_delegate() {
             // The others must not wait for this agent, which may be about to exit.
             self.signs_of_life = self.signs_of_life.max(REPEATS);

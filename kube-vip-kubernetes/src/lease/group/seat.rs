@@ -133,11 +133,12 @@ pub(crate) struct Seat {
     pub(crate) wants_check: bool,
     /// This host is one of the next to take over, so it probes the holder.
     pub(crate) is_successor: bool,
-    /// Only the first successors do, since every agent must verify every reply.
+    /// This host replies to intents. Only the first successors do, since every agent must verify every reply.
     pub(crate) answers_intents: bool,
     pub(crate) has_lost_link: bool,
-    /// Followers that wait say so, and these have, at these times.
+    /// Followers that wait for the Lease announce themselves as reserves.
     pub(crate) announces_reserve: bool,
+    /// When each agent last announced itself as a reserve.
     reserves: BTreeMap<String, Duration>,
     pub(crate) has_api: bool,
     /// This host holds the Lease or may take it.
@@ -169,27 +170,37 @@ impl Seat {
     }
 
     pub(crate) fn announce(&mut self, claim: Option<Claim>) {
-        if std::mem::replace(&mut self.own, claim) != claim && claim.is_some() {
+        let has_changed = self.own != claim;
+        self.own = claim;
+        if has_changed && claim.is_some() {
             self.repeats = REPEATS;
             self.contest.restart();
         }
+
         if self.is_owner() {
             self.contest.decide();
         }
-        if let Some(claim) = claim.filter(|it| it.kind.is_active()) {
+
+        if let Some(claim) = claim
+            && claim.kind.is_active()
+        {
             self.highest = newest([self.highest, Some(claim.epoch)]);
-            (self.ended, self.restored) = (None, None);
+            self.ended = None;
+            self.restored = None;
         }
     }
 
     /// Ends this host's tenure, without telling the others yet.
     pub(crate) fn end(&mut self, now: Duration, claim: Claim) {
-        (self.own, self.ended, self.announces_end) = (None, Some((claim, now)), false);
+        self.own = None;
+        self.ended = Some((claim, now));
+        self.announces_end = false;
     }
 
-    /// To be called once the kernel has stopped answering.
+    /// Starts to announce the end of the tenure. To be called once the kernel has stopped answering.
     pub(crate) fn announce_end(&mut self) {
-        (self.announces_end, self.repeats) = (true, REPEATS);
+        self.announces_end = true;
+        self.repeats = REPEATS;
     }
 
     pub(crate) fn was_owner(&self) -> bool {
@@ -198,17 +209,14 @@ impl Seat {
 
     /// Keeps only what an election that has ended still has to announce.
     pub(super) fn leave(&mut self, expires: Duration) {
-        let Self { ended, announces_end, repeats, highest, .. } = *self;
-        let (links, expires) = (std::mem::take(&mut self.links), Some(expires));
-        let rival = self.rival.take();
         *self = Self {
-            links,
-            rival,
-            ended,
-            announces_end,
-            repeats,
-            highest,
-            expires,
+            links: std::mem::take(&mut self.links),
+            rival: self.rival.take(),
+            ended: self.ended,
+            announces_end: self.announces_end,
+            repeats: self.repeats,
+            highest: self.highest,
+            expires: Some(expires),
             ..Self::default()
         };
     }
@@ -222,91 +230,153 @@ impl Seat {
         members: &Members,
     ) -> bool {
         let has_withdrawn = self.contest.hear(now, from, claim.kind);
-        let is_news = self.compare(now, from, claim, members);
+        let is_news = self.handle_claim(now, from, claim, members);
         if self.is(ClaimKind::Taking) {
             return is_news || has_withdrawn;
         }
+
         let answers = matches!(claim.kind, ClaimKind::Held | ClaimKind::Kept);
-        if answers && self.rival.as_ref().is_some_and(|it| it.node == from) {
+        if answers && self.rival.as_ref().is_some_and(|rival| rival.node == from) {
             self.contest.decide();
         }
         is_news
     }
 
     /// Replies to a claim, and makes it the rival's if it is the strongest. Returns whether it is news.
-    fn compare(&mut self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
-        let is_active = self.own.is_some_and(|own| own.kind.is_active());
-        let holder = self.rival.as_ref().filter(|it| it.node != from && it.is_live(now, members));
+    fn handle_claim(&mut self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         match claim.kind {
             ClaimKind::Intent => {
-                self.vetoes |= members.is_delegate()
-                    && (holder.is_some_and(|it| members.is_up(&it.node))
-                        || self.is_unprotected(now, from, members));
-                // Any reply shows the sender that it can hear the network.
-                self.repeats = self.repeats.max((is_active || self.answers_intents).into());
-                self.intended = Some(now);
-                return false;
+                self.hear_intent(now, from, members);
+                false
             }
             ClaimKind::Veto => {
                 self.vetoed = Some(now);
-                return self.is(ClaimKind::Intent);
+                self.is(ClaimKind::Intent)
             }
-            ClaimKind::Suspicion => {
-                self.repeats = self.repeats.max(is_active.into());
-                let suspect = self.rival.as_mut().filter(|it| {
-                    it.claim.epoch == claim.epoch
-                        && it.heard + SUSPICION_DELAY <= now
-                        && members.lacks_probes(&it.node)
-                });
-                return suspect.is_some_and(|it| !std::mem::replace(&mut it.is_suspected, true));
-            }
+            ClaimKind::Suspicion => self.hear_suspicion(now, claim.epoch, members),
             ClaimKind::Delay => {
-                if let Some(rival) = self.rival.as_mut().filter(|rival| rival.node == from) {
+                if let Some(rival) = &mut self.rival
+                    && rival.node == from
+                {
                     rival.delay = Duration::from_millis(claim.epoch.into());
                     rival.delay_heard = now;
                 }
-                return false;
+                false
             }
             ClaimKind::Reserve => {
                 let last = self.reserves.insert(from.to_owned(), now);
-                return last.is_none_or(|last| last + CLAIM_LIFETIME <= now);
+                last.is_none_or(|last| last + CLAIM_LIFETIME <= now)
             }
-            _ => {}
-        }
-        if claim.kind.is_active() {
-            self.highest = newest([self.highest, Some(claim.epoch)]);
-            // Without a link that decides, a successor needs the replies of a majority.
-            let awaits_reply = claim.kind == ClaimKind::Taking
-                && members.is_delegate()
-                && !members.is_on(from, &self.links);
-            self.repeats = self.repeats.max((is_active || awaits_reply).into());
-        }
-        let is_stronger = |it: &Rival| wins((claim.epoch, from), (it.claim.epoch, &it.node));
-        let is_old_end = |it: &Rival| {
-            it.node != from && !claim.kind.is_active() && is_newer(it.claim.epoch, claim.epoch)
-        };
-        if holder.is_some_and(|it| !claim.kind.is_active() || !is_stronger(it))
-            || self.rival.as_ref().is_some_and(is_old_end)
-        {
-            return false;
-        }
-        let is_owner = self.is_owner();
-        match &mut self.rival {
-            Some(rival) if rival.node == from && rival.claim == claim => {
-                let has_lapsed = std::mem::replace(&mut rival.heard, now) + CLAIM_LIFETIME <= now;
-                std::mem::take(&mut rival.is_suspected) || has_lapsed || self.own.is_some()
+            ClaimKind::Taking | ClaimKind::Held | ClaimKind::Kept => {
+                self.hear_active_claim(from, claim, members);
+                self.update_rival(now, from, claim, members)
             }
-            rival => {
-                self.was_contested |= is_owner && claim.kind != ClaimKind::Taking;
-                *rival = Some(Rival::new(from, claim, now));
-                true
+            ClaimKind::Released | ClaimKind::Displaced => {
+                self.update_rival(now, from, claim, members)
             }
         }
     }
 
+    fn hear_intent(&mut self, now: Duration, from: &str, members: &Members) {
+        let holder = self.live_rival_other_than(now, from, members);
+        let is_holder_up = holder.is_some_and(|holder| members.is_up(&holder.node));
+        if members.is_delegate() && (is_holder_up || self.is_unprotected(now, from, members)) {
+            self.vetoes = true;
+        }
+
+        // Any reply shows the sender that it can hear the network.
+        if self.has_active_claim() || self.answers_intents {
+            self.schedule_reply();
+        }
+        self.intended = Some(now);
+    }
+
+    /// Returns whether the rival has only now become suspected.
+    fn hear_suspicion(&mut self, now: Duration, epoch: u32, members: &Members) -> bool {
+        if self.has_active_claim() {
+            self.schedule_reply();
+        }
+
+        let Some(rival) = &mut self.rival else { return false };
+        let applies = rival.claim.epoch == epoch
+            && rival.heard + SUSPICION_DELAY <= now
+            && members.lacks_probes(&rival.node);
+        let is_news = applies && !rival.is_suspected;
+        rival.is_suspected |= applies;
+        is_news
+    }
+
+    fn hear_active_claim(&mut self, from: &str, claim: Claim, members: &Members) {
+        self.highest = newest([self.highest, Some(claim.epoch)]);
+
+        // Without a link that decides, a successor needs the replies of a majority.
+        let awaits_reply = claim.kind == ClaimKind::Taking
+            && members.is_delegate()
+            && !members.is_on(from, &self.links);
+        if self.has_active_claim() || awaits_reply {
+            self.schedule_reply();
+        }
+    }
+
+    /// Makes a claim the rival's, unless the current rival's takes precedence. Returns whether it is news.
+    fn update_rival(&mut self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
+        if self.is_superseded(now, from, claim, members) {
+            return false;
+        }
+
+        if let Some(rival) = &mut self.rival
+            && rival.node == from
+            && rival.claim == claim
+        {
+            let has_lapsed = rival.heard + CLAIM_LIFETIME <= now;
+            let was_suspected = rival.is_suspected;
+            rival.heard = now;
+            rival.is_suspected = false;
+            return was_suspected || has_lapsed || self.own.is_some();
+        }
+
+        self.was_contested |= self.is_owner() && claim.kind != ClaimKind::Taking;
+        self.rival = Some(Rival::new(from, claim, now));
+        true
+    }
+
+    /// Whether the claim of a rival other than the sender takes precedence over `claim`.
+    fn is_superseded(&self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
+        let holder = self.live_rival_other_than(now, from, members);
+        if claim.kind.is_active() {
+            return holder.is_some_and(|holder| {
+                !wins((claim.epoch, from), (holder.claim.epoch, &holder.node))
+            });
+        }
+
+        let ends_older_tenure = self
+            .rival
+            .as_ref()
+            .is_some_and(|rival| rival.node != from && is_newer(rival.claim.epoch, claim.epoch));
+        holder.is_some() || ends_older_tenure
+    }
+
+    fn live_rival_other_than(
+        &self,
+        now: Duration,
+        node: &str,
+        members: &Members,
+    ) -> Option<&Rival> {
+        self.rival.as_ref().filter(|rival| rival.node != node && rival.is_live(now, members))
+    }
+
+    fn has_active_claim(&self) -> bool {
+        self.own.is_some_and(|own| own.kind.is_active())
+    }
+
+    /// Sends this host's claim at least once more.
+    fn schedule_reply(&mut self) {
+        self.repeats = self.repeats.max(1);
+    }
+
     /// Whether all agents that are heard, except the last holder, leave a free Lease to others.
     pub(crate) fn has_only_reserves(&self, now: Duration, members: &Members) -> bool {
-        let holder = self.rival.as_ref().map(|it| &it.node);
+        let holder = self.rival.as_ref().map(|rival| &rival.node);
         let mut others = members.delegates().filter(|node| Some(*node) != holder);
         self.announces_reserve
             && !matches!(members.rule(now, &self.links), Rule::Strict(_))
@@ -326,14 +396,13 @@ impl Seat {
 
     /// Whether a holder's fence may be open, and neither the link nor the record would show that to `successor`.
     fn is_unprotected(&self, now: Duration, successor: &str, members: &Members) -> bool {
-        self.rival.as_ref().is_some_and(|it| {
-            let is_recorded = it.claim.kind == ClaimKind::Held && members.reaches_api(successor);
-            it.node != successor
-                && it.claim.kind.is_active()
-                && !is_recorded
-                && !members.is_on(&it.node, &self.links)
-                && now < it.expiry(self.duration)
-        })
+        let Some(rival) = &self.rival else { return false };
+        let is_recorded = rival.claim.kind == ClaimKind::Held && members.reaches_api(successor);
+        rival.node != successor
+            && rival.claim.kind.is_active()
+            && !is_recorded
+            && !members.is_on(&rival.node, &self.links)
+            && now < rival.expiry(self.duration)
     }
 
     pub(super) fn has_news(&self) -> bool {
@@ -366,7 +435,10 @@ impl Seat {
     }
 
     pub(super) fn request(&self, lease: LeaseId, is_periodic: bool) -> CheckRequest {
-        let holder = self.rival.as_ref().filter(|_| !is_periodic).map(|it| it.node.clone());
+        let holder = match &self.rival {
+            Some(rival) if !is_periodic => Some(rival.node.clone()),
+            _ => None,
+        };
         CheckRequest { lease, holder, is_periodic }
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use self::tenure::Tenure;
 use self::vacancy::Attempt;
-use super::candidate::Permission;
+use super::candidate::{Observed, Permission};
 use super::claim::{CLAIM_LIFETIME, ClaimKind, LeaseId, is_newer, newest};
 use super::group::{Group, Members, Rival, Rule, Seat};
 use super::{Action, Answer, Candidate, Event, Now, Record, Standing};
@@ -28,7 +28,7 @@ pub struct Succession {
     attempt: Attempt,
     /// Since when all requests have succeeded.
     api_since: Option<Duration>,
-    /// When the last one has.
+    /// When a request last succeeded.
     api_answered: Option<Duration>,
     /// When the Lease was first read.
     first_read: Option<Duration>,
@@ -57,16 +57,24 @@ struct Step<'a> {
 impl Step<'_> {
     /// Whether `time` has come. If not, another step follows then.
     fn has_reached(&mut self, time: Duration) -> bool {
+        self.wake_at(time);
+        time <= self.now.boot
+    }
+
+    /// Schedules another step for `time`, unless that has passed.
+    fn wake_at(&mut self, time: Duration) {
         if self.now.boot < time {
             self.wake = self.wake.min(time);
         }
-        time <= self.now.boot
     }
 
     /// The claim of another agent that is still heard.
     fn live_rival(&mut self) -> Option<Rival> {
-        let rival = self.seat.rival.clone().filter(|it| it.is_live(self.now.boot, self.members))?;
-        self.has_reached(rival.heard + CLAIM_LIFETIME);
+        let rival = self.seat.rival.clone()?;
+        if !rival.is_live(self.now.boot, self.members) {
+            return None;
+        }
+        self.wake_at(rival.heard + CLAIM_LIFETIME);
         Some(rival)
     }
 }
@@ -111,15 +119,25 @@ impl Succession {
 
     /// This host's role at `now`.
     pub fn standing(&self, now: Duration) -> Standing {
-        if let Some(term) = self.tenure.as_ref().and_then(Tenure::term).filter(|it| now < it.until)
+        if let Some(term) = self.tenure.as_ref().and_then(Tenure::term)
+            && now < term.until
         {
             return Standing::Owner { epoch: term.epoch };
         }
-        let is_current = |holder: &String| {
-            !holder.is_empty() && (self.candidate.fit || *holder != self.candidate.name)
+
+        let holder = match &self.claimant {
+            Some(claimant) => claimant.clone(),
+            None => self.recorded_holder(),
         };
-        let recorded = || self.record().map(|it| it.holder.clone()).filter(is_current);
-        Standing::Follower { holder: self.claimant.clone().unwrap_or_else(recorded) }
+        Standing::Follower { holder }
+    }
+
+    /// The holder in the record, unless that is this host and it is ineligible.
+    fn recorded_holder(&self) -> Option<String> {
+        let holder = &self.record()?.holder;
+        let is_current =
+            !holder.is_empty() && (self.candidate.fit || *holder != self.candidate.name);
+        is_current.then(|| holder.clone())
     }
 
     /// Whether the record backs the term that was offered last.
@@ -136,15 +154,21 @@ impl Succession {
             if std::mem::take(&mut self.has_ended) {
                 step.seat.announce_end();
             }
+
             self.follow_record(&mut step, event);
             self.hold(&mut step);
-            let permission = match &self.tenure {
-                None => self.follow(&mut step),
-                Some(_) => Permission::None,
-            };
-            let permission = self.tenure.as_ref().map_or(permission, |it| self.permission(it));
+
+            let mut permission = Permission::None;
+            if self.tenure.is_none() {
+                permission = self.follow(&mut step);
+            }
+            // `follow` may have begun a tenure.
+            if let Some(tenure) = &self.tenure {
+                permission = self.permission(tenure);
+            }
             self.candidate.permit(now, permission);
             self.candidate.send(now, &mut step.actions);
+
             self.claimant = self.claimant(&step);
             self.skips_release = !self.candidate.fit
                 && step.seat.api_failed.is_some()
@@ -156,9 +180,47 @@ impl Succession {
 
     /// Passes an event to the candidate, and notes what it shows about the API server and the record.
     fn follow_record(&mut self, step: &mut Step<'_>, event: Event) {
-        let now = step.now.boot;
         let is_watch_event = matches!(event, Event::Heard(_));
-        match &event {
+        self.note_api_state(step, &event);
+
+        let before = self.record().cloned();
+        let mut actions = Vec::new();
+        self.candidate.apply(step.now, event, &mut actions);
+        step.seat.is_eligible = self.candidate.fit || self.tenure.is_some();
+        if is_watch_event && !step.seat.has_api {
+            self.candidate.retry_soon(step.now);
+        }
+        if self.candidate.observed.is_some() {
+            self.first_read.get_or_insert(step.now.boot);
+        }
+
+        // The message about a release may have been lost. A kept epoch may have been used twice.
+        if let Some(record) = self.record()
+            && before.as_ref() != Some(record)
+            && record.is_released_by_holder()
+            && let Some(rival) = &mut step.seat.rival
+            && rival.claim.kind != ClaimKind::Kept
+            && !is_newer(rival.claim.epoch, record.transitions)
+        {
+            rival.claim.kind = ClaimKind::Released;
+        }
+        step.seat.is_foreign = self.record().is_some_and(|Record { holder, .. }| {
+            !holder.is_empty() && *holder != self.candidate.name && !step.members.contains(holder)
+        });
+
+        for action in actions {
+            match action {
+                Action::Offer(term) => self.confirm(step, term),
+                Action::Withdraw => self.revoke(step),
+                Action::Ask(_) => step.actions.push(action),
+            }
+        }
+    }
+
+    /// Notes whether an event shows the API server to answer or to fail.
+    fn note_api_state(&mut self, step: &mut Step<'_>, event: &Event) {
+        let now = step.now.boot;
+        match event {
             Event::Answered(Answer::Lost) => {
                 self.api_since = None;
                 step.seat.api_failed.get_or_insert(now);
@@ -172,36 +234,8 @@ impl Succession {
             }
             Event::Wake | Event::Fit(_) | Event::Waits(_) => {}
         }
-        step.seat.has_api = self.api_since.is_some();
 
-        let (before, mut actions) = (self.record().cloned(), Vec::new());
-        self.candidate.apply(step.now, event, &mut actions);
-        step.seat.is_eligible = self.candidate.fit || self.tenure.is_some();
-        if is_watch_event && !step.seat.has_api {
-            self.candidate.retry_soon(step.now);
-        }
-        if self.candidate.observed.is_some() {
-            self.first_read.get_or_insert(now);
-        }
-        // The message about a release may have been lost. A kept epoch may have been used twice.
-        if let Some(record) = self.record().filter(|it| before.as_ref() != Some(it))
-            && record.is_released_by_holder()
-            && let Some(rival) = &mut step.seat.rival
-            && rival.claim.kind != ClaimKind::Kept
-            && !is_newer(rival.claim.epoch, record.transitions)
-        {
-            rival.claim.kind = ClaimKind::Released;
-        }
-        step.seat.is_foreign = self.record().is_some_and(|Record { holder, .. }| {
-            !holder.is_empty() && *holder != self.candidate.name && !step.members.contains(holder)
-        });
-        for action in actions {
-            match action {
-                Action::Offer(term) => self.confirm(step, term),
-                Action::Withdraw => self.revoke(step),
-                Action::Ask(_) => step.actions.push(action),
-            }
-        }
+        step.seat.has_api = self.api_since.is_some();
     }
 
     /// The last record that was read; the Lease may have been deleted since.
@@ -211,24 +245,26 @@ impl Succession {
 
     /// Whether the record names a holder that came after a claim, or has renewed long after it.
     fn is_outdated(&self, epoch: u32, heard: Duration) -> bool {
-        let observed = self.candidate.observed.as_ref().filter(|it| !it.record.holder.is_empty());
-        observed.is_some_and(|it| {
-            is_newer(it.record.transitions, epoch)
-                || it.record.transitions == epoch && heard + CLAIM_LIFETIME < it.since
-        })
+        let Some(Observed { record, since, .. }) = &self.candidate.observed else { return false };
+        if record.holder.is_empty() {
+            return false;
+        }
+
+        let has_renewed_since = record.transitions == epoch && heard + CLAIM_LIFETIME < *since;
+        is_newer(record.transitions, epoch) || has_renewed_since
     }
 
     /// The strongest claim of another agent, unless the record is more recent.
     fn rival(&self, step: &Step<'_>) -> Option<Rival> {
+        let rival = step.seat.rival.as_ref()?;
+
         // This host may have recorded an epoch, and lost it to another agent that could not record it.
-        let may_answer = |it: &Rival| {
-            it.claim.kind == ClaimKind::Kept
-                && self.candidate.holds()
-                && self.record().is_some_and(|record| record.transitions == it.claim.epoch)
-                && step.now.boot < it.expiry(self.candidate.timing.lease)
-        };
-        let rival = step.seat.rival.clone();
-        rival.filter(|it| may_answer(it) || !self.is_outdated(it.claim.epoch, it.heard))
+        let may_answer = rival.claim.kind == ClaimKind::Kept
+            && self.candidate.holds()
+            && self.record().is_some_and(|record| record.transitions == rival.claim.epoch)
+            && step.now.boot < rival.expiry(self.candidate.timing.lease);
+        let is_current = may_answer || !self.is_outdated(rival.claim.epoch, rival.heard);
+        is_current.then(|| rival.clone())
     }
 
     fn claimant(&self, step: &Step<'_>) -> Option<Option<String>> {
@@ -236,7 +272,10 @@ impl Succession {
         if claim.kind.is_active() {
             return Some(Some(node));
         }
-        (!step.seat.has_api || self.record().is_some_and(|it| it.holder == node)).then_some(None)
+
+        let is_release_current =
+            !step.seat.has_api || self.record().is_some_and(|record| record.holder == node);
+        if is_release_current { Some(None) } else { None }
     }
 
     /// When another agent, the gateway or the API server was last heard.
@@ -245,6 +284,6 @@ impl Succession {
     }
 
     fn newest_epoch(&self, step: &Step<'_>) -> Option<u32> {
-        newest([step.seat.highest, self.record().map(|it| it.transitions)])
+        newest([step.seat.highest, self.record().map(|record| record.transitions)])
     }
 }

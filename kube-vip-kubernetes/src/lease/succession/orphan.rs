@@ -49,7 +49,7 @@ impl OrphanWatch {
             step.seat.wants_check = true;
             self.next_check = now + CHECK_INTERVAL;
         }
-        step.has_reached(self.next_check);
+        step.wake_at(self.next_check);
         step.seat.check.is_some_and(|check| {
             check.started >= suspected
                 && matches!(check.responder, Some(Responder::Agent | Responder::Node))

@@ -25,7 +25,7 @@ const CONCEDE_AFTER: Duration = LISTENING_TIME;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tenure {
     epoch: u32,
-    /// It does not answer earlier.
+    /// The earliest time at which this host answers.
     start: Duration,
     /// The link was asked before the claim.
     is_checked: bool,
@@ -35,7 +35,7 @@ pub(super) struct Tenure {
     confirmed: Option<Duration>,
     /// The record that a takeover replaces.
     predecessor: Option<Record>,
-    /// Since when it has been announced as kept.
+    /// Since when the Lease has been announced as kept.
     kept_since: Option<Duration>,
     /// Since when another agent has had the API server while this one keeps the Lease.
     outdated_since: Option<Duration>,
@@ -60,6 +60,16 @@ impl Tenure {
         self.confirmed.is_some() && self.kept_since.is_none()
     }
 
+    /// How this tenure is announced.
+    fn claim(&self) -> Claim {
+        let kind = match (self.until, self.kept_since) {
+            (None, _) => ClaimKind::Taking,
+            (until, None) if until <= self.confirmed => ClaimKind::Held,
+            _ => ClaimKind::Kept,
+        };
+        Claim { kind, epoch: self.claimed_epoch() }
+    }
+
     /// The announcement of a takeover has the real epoch, so that an owner that can hear it yields.
     fn claimed_epoch(&self) -> u32 {
         match self.unwitnessed {
@@ -71,24 +81,33 @@ impl Tenure {
     fn offer(&mut self, step: &mut Step<'_>, until: Duration) {
         if self.until < Some(until) {
             self.until = Some(until);
-            step.actions.extend(self.term().map(Action::Offer));
+            step.actions.push(Action::Offer(Term { epoch: self.epoch.into(), until }));
         }
     }
 
-    /// Whether a node has answered twice without claiming, as Go kube-vip does. An agent is heard in between.
-    fn is_challenged(&mut self, step: &mut Step<'_>, since: Duration) -> bool {
-        let check = step.seat.check.filter(|check| check.started >= since);
-        let Some(check) = check.filter(|check| check.responder == Some(Responder::Node)) else {
+    /// Notes the last check. Returns whether a node has answered twice without claiming, as Go kube-vip does. An agent
+    /// is heard in between.
+    fn note_challenge(&mut self, step: &Step<'_>, since: Duration) -> bool {
+        let challenge = step
+            .seat
+            .check
+            .filter(|check| check.started >= since && check.responder == Some(Responder::Node));
+        let Some(check) = challenge else {
             self.challenged = None;
             return false;
         };
-        *self.challenged.get_or_insert(check.started) + HEARTBEAT / 2 <= check.started
+
+        let first_challenge = *self.challenged.get_or_insert(check.started);
+        first_challenge + HEARTBEAT / 2 <= check.started
     }
 
     /// Whether a majority knows of the takeover, where one is needed. A host that has just been cut off still counts
     /// the others as heard.
     fn is_acknowledged(&self, step: &Step<'_>) -> bool {
-        let (now, members, links) = (step.now.boot, step.members, &step.seat.links);
+        let now = step.now.boot;
+        let members = step.members;
+        let links = &step.seat.links;
+
         // Earlier messages may have crossed the claim.
         let delivered = self.start.saturating_sub(TAKEOVER_DELAY * 3 / 5);
         members.rule(now, links) == Rule::Link || members.keep_from(now, links) >= Some(delivered)
@@ -96,11 +115,13 @@ impl Tenure {
 
     /// Whether no other agent can have started to answer, or start before it reads this host's claim.
     fn is_unopposed(step: &mut Step<'_>) -> bool {
-        let (seat, members) = (&*step.seat, step.members);
+        let seat = &*step.seat;
+        let members = step.members;
         let has_listened = seat.is(ClaimKind::Taking) && seat.contest.is_complete();
         if !has_listened && !members.is_empty() {
             return false;
         }
+
         // A silent contender may have opened its fence.
         let is_dead = |node| members.is_down(node) && members.is_on(node, &seat.links);
         let contenders = seat.contest.contenders().filter(|(node, _)| !is_dead(node));
@@ -143,11 +164,13 @@ impl Succession {
             Some(Rival { node, .. }) => format!("taking over from {node}, whose agent is silent"),
             None => "taking the Lease without the API server, since no agent claims it".to_owned(),
         });
+
         let tenure = Tenure::new(epoch, step.now.boot + TAKEOVER_DELAY, self.record().cloned());
         self.tenure = Some(Tenure { is_checked: true, unwitnessed, ..tenure });
         if unwitnessed.is_some() {
             self.candidate.ask_now(step.now);
         }
+
         step.seat.contest.delay = TAKEOVER_DELAY;
         self.hold(step);
     }
@@ -161,17 +184,27 @@ impl Succession {
             step.seat.contest.delay = Duration::ZERO;
             Tenure { is_checked, ..Tenure::new(epoch, step.now.boot, None) }
         });
+
         if tenure.confirmed.is_none() && tenure.epoch != epoch {
             // A late renewal of an earlier tenure.
             return;
         }
+
         let is_changed = tenure.epoch != epoch || !tenure.is_confirmed();
-        (tenure.epoch, tenure.confirmed, tenure.kept_since) = (epoch, Some(term.until), None);
-        (tenure.outdated_since, step.seat.confirmed_until) = (None, term.until);
-        if tenure.until.is_some() {
-            // News is offered even if the term is no later, so that the registry learns of it.
-            let current = tenure.until.take_if(|_| is_changed).unwrap_or_default();
-            tenure.offer(step, term.until.max(current));
+        tenure.epoch = epoch;
+        tenure.confirmed = Some(term.until);
+        tenure.kept_since = None;
+        tenure.outdated_since = None;
+        step.seat.confirmed_until = term.until;
+
+        if let Some(current) = tenure.until {
+            if is_changed {
+                // News is offered even if the term is no later, so that the registry learns of it.
+                tenure.until = None;
+                tenure.offer(step, term.until.max(current));
+            } else {
+                tenure.offer(step, term.until);
+            }
         }
     }
 
@@ -195,8 +228,12 @@ impl Succession {
         let Some(mut tenure) = self.tenure.take() else { return };
         let was_confirmed = tenure.is_confirmed();
         let end = self.advance(step, &mut tenure).err();
-        let rival = step.live_rival().filter(|_| end.is_some() && self.candidate.fit);
-        if let Some(Rival { node, .. }) = rival {
+
+        let rival = step.live_rival();
+        if let Some(Rival { node, .. }) = rival
+            && end.is_some()
+            && self.candidate.fit
+        {
             self.decision = Some(format!("yielding to the claim of {node}"));
         } else if was_confirmed && !tenure.is_confirmed() {
             let rule = step.members.rule(step.now.boot, &step.seat.links);
@@ -207,12 +244,8 @@ impl Succession {
                 _ => "renewal is overdue; keeping the addresses without the API server".to_owned(),
             });
         }
-        let kind = match (tenure.until, tenure.kept_since) {
-            (None, _) => ClaimKind::Taking,
-            (until, None) if until <= tenure.confirmed => ClaimKind::Held,
-            _ => ClaimKind::Kept,
-        };
-        let claim = Claim { kind, epoch: tenure.claimed_epoch() };
+
+        let claim = tenure.claim();
         self.tenure = Some(tenure);
         match end {
             Some(kind) => self.end(step, kind),
@@ -225,7 +258,8 @@ impl Succession {
         let epoch = tenure.claimed_epoch();
         tenure.withdraw(step);
         step.seat.end(step.now.boot, Claim { kind, epoch });
-        (self.attempt, self.has_ended) = (Attempt::default(), true);
+        self.attempt = Attempt::default();
+        self.has_ended = true;
         self.was_interrupted = !self.candidate.fit;
     }
 
@@ -237,6 +271,7 @@ impl Succession {
         if self.is_displaced(step, tenure) {
             return Err(ClaimKind::Displaced);
         }
+
         let rival = step.live_rival();
         match &rival {
             Some(rival) => self.resolve(step, tenure, rival)?,
@@ -244,79 +279,107 @@ impl Succession {
         }
 
         let last_witness = self.last_witness(step);
-        tenure.unwitnessed.take_if(|unwitnessed| unwitnessed.has_ended(step, last_witness));
+        if let Some(unwitnessed) = &mut tenure.unwitnessed
+            && unwitnessed.has_ended(step, last_witness)
+        {
+            tenure.unwitnessed = None;
+        }
         if tenure.orphan.poll(step, tenure.start) {
             // That host cannot yield, so this one waits for its term to end.
             return tenure.concede(step);
         }
+
         if tenure.until.is_some() {
-            return self.keep(step, tenure);
+            self.keep(step, tenure)
+        } else {
+            self.start_answering(step, tenure, rival.as_ref())
         }
+    }
+
+    /// Offers the tenure's first term, once no other host can be answering.
+    fn start_answering(
+        &self,
+        step: &mut Step<'_>,
+        tenure: &mut Tenure,
+        rival: Option<&Rival>,
+    ) -> Result<(), ClaimKind> {
         if tenure.confirmed.is_some_and(|until| step.has_reached(until)) {
             return Err(ClaimKind::Released);
         }
-        let is_answered = rival.is_some_and(|it| it.claim.kind != ClaimKind::Taking)
+        let is_answered = rival.is_some_and(|rival| rival.claim.kind != ClaimKind::Taking)
             || !tenure.is_checked && self.may_be_kept(step);
         if is_answered || !step.has_reached(tenure.start) {
             return Ok(());
         }
+
         let now = step.now.boot;
+        if tenure.confirmed.is_none() && step.has_reached(tenure.start + TAKEOVER_TIMEOUT) {
+            return Err(ClaimKind::Released);
+        }
+        if !Tenure::is_unopposed(step) {
+            return Ok(());
+        }
+
         let until = match tenure.confirmed {
-            None if step.has_reached(tenure.start + TAKEOVER_TIMEOUT) => {
-                return Err(ClaimKind::Released);
-            }
-            _ if !Tenure::is_unopposed(step) => return Ok(()),
             Some(until) => until,
-            None if !tenure.is_acknowledged(step) => {
-                step.has_reached(now + TAKEOVER_DELAY / 10);
-                return Ok(());
-            }
-            None => {
+            None if tenure.is_acknowledged(step) => {
                 tenure.kept_since = Some(now);
                 now + self.full_term()
             }
+            None => {
+                step.wake_at(now + TAKEOVER_DELAY / 10);
+                return Ok(());
+            }
         };
         tenure.offer(step, until);
-        step.has_reached(until);
+        step.wake_at(until);
+
         self.keep(step, tenure)
     }
 
     /// Whether a deposed owner's fence may be open although its agent has fallen silent.
     fn may_be_kept(&self, step: &mut Step<'_>) -> bool {
-        let (members, links) = (step.members, &step.seat.links);
-        let rival = step.seat.rival.as_ref().filter(|it| {
-            it.claim.kind == ClaimKind::Kept
-                && !(members.is_down(&it.node) && members.is_on(&it.node, links))
-        });
-        let expiry = rival.map(|it| it.expiry(self.candidate.timing.lease));
-        expiry.is_some_and(|expiry| !step.has_reached(expiry))
+        let Some(rival) = &step.seat.rival else { return false };
+        let is_dead =
+            step.members.is_down(&rival.node) && step.members.is_on(&rival.node, &step.seat.links);
+        if rival.claim.kind != ClaimKind::Kept || is_dead {
+            return false;
+        }
+
+        let expiry = rival.expiry(self.candidate.timing.lease);
+        !step.has_reached(expiry)
     }
 
     /// Whether the record names another holder, other than one that this tenure has replaced.
     fn is_displaced(&self, step: &Step<'_>, tenure: &Tenure) -> bool {
         let candidate = &self.candidate;
-        let observed = candidate.observed.as_ref().filter(|it| it.version.is_some());
-        let Some(record) = observed.map(|it| &it.record).filter(|_| !candidate.holds()) else {
+        let Some(observed) = &candidate.observed else { return false };
+        if observed.version.is_none() || candidate.holds() {
             return false;
-        };
-        let (holder, epoch) = (record.holder.as_str(), record.transitions);
+        }
+
+        let record = &observed.record;
+        let holder = record.holder.as_str();
+        let epoch = record.transitions;
         if holder == candidate.name {
             // Otherwise it is a write of this process whose confirmation came too late.
             return candidate.has_namesake();
         }
+
         // Only a restored etcd takes an agent's epoch back.
         let is_of_member = holder.is_empty() || step.members.contains(holder);
         if is_of_member && is_newer(tenure.epoch, epoch) {
             return false;
         }
+
         // A holder that hears no claims answers again once it has renewed.
-        let is_predecessor = |it: &Record| {
-            it == record
-                || it.holder == holder && it.transitions == epoch && step.members.contains(holder)
-        };
-        let is_replaced = tenure.predecessor.as_ref().is_some_and(is_predecessor)
-            || step.members.contains(holder)
-                && wins((tenure.epoch, &candidate.name), (epoch, holder));
+        let is_member = step.members.contains(holder);
+        let is_predecessor = tenure.predecessor.as_ref().is_some_and(|predecessor| {
+            let is_same_tenure = predecessor.holder == holder && predecessor.transitions == epoch;
+            predecessor == record || is_same_tenure && is_member
+        });
+        let is_weaker = is_member && wins((tenure.epoch, &candidate.name), (epoch, holder));
+        let is_replaced = is_predecessor || is_weaker;
         tenure.confirmed.is_some() || !is_replaced
     }
 
@@ -329,36 +392,49 @@ impl Succession {
     ) -> Result<(), ClaimKind> {
         let is_stronger =
             wins((rival.claim.epoch, &rival.node), (tenure.claimed_epoch(), &self.candidate.name));
-        let loses = match (tenure.until.is_some(), rival.claim.kind != ClaimKind::Taking) {
+        let answers = tenure.until.is_some();
+        let rival_answers = rival.claim.kind != ClaimKind::Taking;
+
+        let loses = match (answers, rival_answers) {
             // The suspected holder is alive, or another successor was faster. A weaker one yields to the record.
             (false, true) => tenure.confirmed.is_none() || is_stronger,
             (true, false) => is_newer(rival.claim.epoch, tenure.claimed_epoch()),
             (false, false) | (true, true) => is_stronger,
         };
+
         if loses {
             return Err(ClaimKind::Released);
         }
-        let is_overlap = tenure.until.is_some() && rival.claim.kind != ClaimKind::Taking;
-        if is_overlap
-            && *tenure.contested_since.get_or_insert(step.now.boot) + CONCEDE_AFTER <= rival.heard
-        {
-            tenure.concede(step)?;
+
+        if answers && rival_answers {
+            let contested_since = *tenure.contested_since.get_or_insert(step.now.boot);
+            if contested_since + CONCEDE_AFTER <= rival.heard {
+                tenure.concede(step)?;
+            }
         }
         Ok(())
     }
 
     /// Extends the term without the API server, once a renewal is overdue.
     fn keep(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
-        let (now, term, retry) = (step.now.boot, self.full_term(), self.candidate.timing.retry);
-        let overdue = |until: Duration| until.saturating_sub(term) + (2 * retry).min(term / 2);
-        if tenure.confirmed.is_some_and(|until| !step.has_reached(overdue(until))) {
-            return Ok(());
+        let now = step.now.boot;
+        let term = self.full_term();
+        let retry = self.candidate.timing.retry;
+
+        if let Some(until) = tenure.confirmed {
+            let renewed = until.saturating_sub(term);
+            let overdue = renewed + (2 * retry).min(term / 2);
+            if !step.has_reached(overdue) {
+                return Ok(());
+            }
         }
+
         let since = *tenure.kept_since.get_or_insert(now);
         // Unlike a Go agent, a previous owner stops by itself, and must be replaced then.
-        if !tenure.orphan.is_suspected() && tenure.is_challenged(step, since) {
+        if !tenure.orphan.is_suspected() && tenure.note_challenge(step, since) {
             return Err(ClaimKind::Displaced);
         }
+
         let is_outdated = !step.seat.has_api && step.members.has_api(now, None);
         tenure.outdated_since = is_outdated.then(|| tenure.outdated_since.unwrap_or(now));
         // An agent with the API server has not taken the Lease in time, so its Service may be gone.
@@ -369,13 +445,17 @@ impl Succession {
         if is_unwanted || is_worse {
             return Err(ClaimKind::Released);
         }
+
         // Only agents that were heard after the announcement can be expected to know of it.
-        let from = step.members.keep_from(now, &step.seat.links).filter(|from| *from >= since);
         let interval = retry.min(term / 5);
-        if let Some(from) = from.filter(|from| tenure.until <= Some(*from + term - interval / 2)) {
+        if let Some(from) = step.members.keep_from(now, &step.seat.links)
+            && from >= since
+            && tenure.until <= Some(from + term - interval / 2)
+        {
             tenure.offer(step, from + term);
         }
-        step.has_reached(now + interval);
+        step.wake_at(now + interval);
+
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use super::unwitnessed::Unwitnessed;
 use super::{Step, Succession};
 use crate::lease::candidate::Permission;
 use crate::lease::claim::{CLAIM_LIFETIME, Claim, ClaimKind, HEARTBEAT, next_epoch};
-use crate::lease::group::{Check, Rival, Rule};
+use crate::lease::group::{Check, Rival, Rule, Seat};
 
 /// This many successors probe the holder even if other hosts are preferred, and take their turns one after the other.
 const SUCCESSORS: usize = 4;
@@ -52,6 +52,18 @@ impl Attempt {
     pub(super) fn has_passed(&self) -> bool {
         matches!(self.phase, Phase::Acquiring(_))
     }
+
+    /// Gives the attempt up, because the Lease does not look vacant.
+    fn abandon(&mut self) {
+        self.phase = Phase::Idle;
+        self.has_heard = false;
+        self.was_deaf = false;
+
+        if self.outage == Outage::IsOver {
+            self.not_before = Duration::ZERO;
+        }
+        self.outage = Outage::None;
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,69 +84,100 @@ impl Succession {
     /// Takes the next step towards a vacant Lease, and returns what the candidate may write.
     pub(super) fn follow(&mut self, step: &mut Step<'_>) -> Permission {
         let rival = self.rival(step);
-        let rank = step.members.rank(step.now.boot, self.lease, rival.as_ref().map(|it| &*it.node));
-        step.seat.is_successor = rank < SUCCESSORS
-            || self.candidate.fit && !self.candidate.waits && step.members.is_delegate();
-        step.seat.answers_intents = rank < SUCCESSORS;
-        self.candidate.is_first = rank == 0 && rival.is_some();
-        self.candidate
-            .set_unopposed(step.now, step.seat.has_only_reserves(step.now.boot, step.members));
-        let least = step.seat.highest.filter(|_| !self.resumes(step)).map(next_epoch);
-        let write = Permission::WhenFree(least);
+        let holder = rival.as_ref().map(|rival| rival.node.as_str());
+        let rank = step.members.rank(step.now.boot, self.lease, holder);
+        self.update_role(step, rank, rival.is_some());
 
-        if rival.as_ref().is_some_and(|it| it.claim.kind.is_active() && it.is_down(step.members)) {
+        let least_epoch = if self.resumes(step) { None } else { step.seat.highest.map(next_epoch) };
+        self.note_silence(step, rival.as_ref());
+
+        let live_rival = step.live_rival();
+        let is_free = self.candidate.free_at().is_some_and(|time| step.has_reached(time));
+        let record_suffices =
+            live_rival.is_none() && step.seat.has_api && self.needs_no_check(step);
+        let failover_delay = rival.as_ref().map_or(Duration::ZERO, Rival::failover_delay);
+        let is_vacant = self.candidate.fit
+            && live_rival.is_none()
+            && !record_suffices
+            && !self.is_silent_for_less_than(step, failover_delay)
+            && (is_free && step.seat.has_api || self.is_vacant(step, rival.as_ref()));
+
+        if is_vacant {
+            self.attempt.phase = self.next_phase(step, rank, is_free);
+        } else {
+            self.attempt.abandon();
+        }
+
+        // Messages are paced, so one that is sent now would delay the announcement of a release.
+        if self.tenure.is_none() && !self.has_ended {
+            let suspicion = self.suspicion(step, rival.as_ref(), rank, is_vacant);
+            let claim = self.follower_claim(step, least_epoch.unwrap_or_default());
+            step.seat.announce(suspicion.or(claim));
+        }
+
+        let may_write = record_suffices
+            || self.attempt.has_passed()
+            || live_rival.is_some_and(|holder| self.deposes(step, &holder));
+        if may_write { Permission::WhenFree(least_epoch) } else { Permission::None }
+    }
+
+    /// Sets what follows from this host's `rank` among the successors.
+    fn update_role(&mut self, step: &mut Step<'_>, rank: usize, has_rival: bool) {
+        let is_preferred =
+            self.candidate.fit && !self.candidate.waits && step.members.is_delegate();
+        step.seat.is_successor = rank < SUCCESSORS || is_preferred;
+        step.seat.answers_intents = rank < SUCCESSORS;
+
+        self.candidate.is_first = rank == 0 && has_rival;
+        let is_unopposed = step.seat.has_only_reserves(step.now.boot, step.members);
+        self.candidate.set_unopposed(step.now, is_unopposed);
+    }
+
+    /// Notes since when the holder's host has been silent.
+    fn note_silence(&mut self, step: &Step<'_>, rival: Option<&Rival>) {
+        if rival.is_some_and(|rival| rival.claim.kind.is_active() && rival.is_down(step.members)) {
             self.attempt.silent_since.get_or_insert(step.now.boot.saturating_sub(DETECTION_TIME));
         } else {
             self.attempt.silent_since = None;
         }
+    }
 
-        let live = step.live_rival();
-        let is_free = self.candidate.free_at().is_some_and(|time| step.has_reached(time));
-        let is_plain = live.is_none() && step.seat.has_api && self.needs_no_check(step);
-        let failover_delay = rival.as_ref().map_or(Duration::ZERO, Rival::failover_delay);
-        let is_vacant = self.candidate.fit
-            && live.is_none()
-            && !is_plain
-            && !self.is_silent_for_less_than(step, failover_delay)
-            && (is_free && step.seat.has_api || self.is_vacant(step, rival.as_ref()));
-        let phase = if is_vacant { self.next_phase(step, rank, is_free) } else { Phase::Idle };
-        self.attempt.phase = phase;
-        self.attempt.has_heard &= is_vacant;
-        self.attempt.was_deaf &= is_vacant;
-        if !is_vacant && std::mem::take(&mut self.attempt.outage) == Outage::IsOver {
-            self.attempt.not_before = Duration::ZERO;
+    /// This host's intent to take the Lease, or its announcement as a reserve.
+    fn follower_claim(&self, step: &Step<'_>, epoch: u32) -> Option<Claim> {
+        if matches!(self.attempt.phase, Phase::Checking(_)) {
+            return Some(Claim { kind: ClaimKind::Intent, epoch });
         }
-        // Messages are paced, so one that is sent now would delay the announcement of a release.
-        if self.tenure.is_none() && !self.has_ended {
-            let is_reserve = step.seat.has_lost_link
-                || step.seat.announces_reserve && (self.candidate.waits || !self.candidate.fit);
-            let kind = match phase {
-                Phase::Checking(_) => Some(ClaimKind::Intent),
-                _ => is_reserve.then_some(ClaimKind::Reserve),
-            };
-            let claim = kind.map(|kind| Claim { kind, epoch: least.unwrap_or_default() });
-            let leaves_to_others =
-                !is_vacant || self.candidate.defers() && matches!(phase, Phase::Waiting(_));
-            let suspect = rival.filter(|it| {
-                leaves_to_others
-                    && rank < SUCCESSORS
-                    && step.members.has_quiet_agents()
-                    && it.claim.kind.is_active()
-                    && step.members.is_down(&it.node)
-            });
-            let suspicion = suspect.map(|it| Claim { kind: ClaimKind::Suspicion, ..it.claim });
-            step.seat.announce(suspicion.or(claim));
-        }
-        let may_write = is_plain
-            || matches!(phase, Phase::Acquiring(_))
-            || live.is_some_and(|it| self.deposes(step, &it));
-        if may_write { write } else { Permission::None }
+
+        let is_reserve = step.seat.has_lost_link
+            || step.seat.announces_reserve && (self.candidate.waits || !self.candidate.fit);
+        is_reserve.then_some(Claim { kind: ClaimKind::Reserve, epoch })
+    }
+
+    /// The claim that tells quiet agents of a failed holder, if this host leaves the Lease to others.
+    fn suspicion(
+        &self,
+        step: &Step<'_>,
+        rival: Option<&Rival>,
+        rank: usize,
+        is_vacant: bool,
+    ) -> Option<Claim> {
+        let rival = rival?;
+        let is_waiting = matches!(self.attempt.phase, Phase::Waiting(_));
+        let leaves_to_others = !is_vacant || self.candidate.defers() && is_waiting;
+
+        let is_suspected = leaves_to_others
+            && rank < SUCCESSORS
+            && step.members.has_quiet_agents()
+            && rival.claim.kind.is_active()
+            && step.members.is_down(&rival.node);
+        is_suspected.then_some(Claim { kind: ClaimKind::Suspicion, ..rival.claim })
     }
 
     /// Whether the record names this host with the newest epoch.
     fn resumes(&self, step: &Step<'_>) -> bool {
-        let is_newest = self.record().map(|it| it.transitions) == self.newest_epoch(step);
-        let is_shared = step.seat.rival.as_ref().map(|it| it.claim.epoch) == step.seat.highest;
+        let is_newest = self.record().map(|record| record.transitions) == self.newest_epoch(step);
+        let is_shared =
+            step.seat.rival.as_ref().map(|rival| rival.claim.epoch) == step.seat.highest;
         self.candidate.holds() && is_newest && (!is_shared || step.seat.highest.is_none())
     }
 
@@ -143,13 +186,16 @@ impl Succession {
         let (Some(observed), Some(first_read)) = (&self.candidate.observed, self.first_read) else {
             return false;
         };
+
         let is_new = observed.version.is_none() && observed.record.renewed == 0;
-        let may_be_kept = self.rival(step).is_some_and(|it| it.claim.kind.is_active())
+        let may_be_kept = self.rival(step).is_some_and(|rival| rival.claim.kind.is_active())
             || step.seat.vetoed.is_some_and(|at| step.now.boot < at + CLAIM_LIFETIME);
+
         // After an earlier release, an agent may have taken the Lease unrecorded, and been killed with its fence open.
         let has_seen_owner = step.seat.rival.is_some() || step.seat.ended.is_some();
         let wait = if has_seen_owner { LISTENING_TIME } else { self.candidate.timing.lease };
         let is_released = observed.record.holder.is_empty() && step.has_reached(first_read + wait);
+
         step.members.is_empty() || !may_be_kept && (is_new || is_released)
     }
 
@@ -163,7 +209,8 @@ impl Succession {
 
     /// Whether the group's evidence suggests that no host answers.
     fn is_vacant(&self, step: &mut Step<'_>, rival: Option<&Rival>) -> bool {
-        let (now, members) = (step.now.boot, step.members);
+        let now = step.now.boot;
+        let members = step.members;
         let Some(time) = self.vacant_at(step, rival) else { return false };
         if !step.has_reached(time) {
             return false;
@@ -174,51 +221,73 @@ impl Succession {
             && !self.candidate.waits
             && self.candidate.holds()
             && rival.is_none();
-        let leaver = rival.filter(|it| !it.claim.kind.is_active()).map(|it| it.node.as_str());
+        let leaver =
+            rival.filter(|rival| !rival.claim.kind.is_active()).map(|rival| rival.node.as_str());
         let defers = !returns && !step.seat.has_api && members.has_api(now, leaver);
         if defers || matches!(members.rule(now, &step.seat.links), Rule::Strict(_)) {
             // Either can end through silence, which raises no event.
-            step.has_reached(now + HEARTBEAT);
+            step.wake_at(now + HEARTBEAT);
             return false;
         }
         true
     }
 
     fn vacant_at(&self, step: &Step<'_>, rival: Option<&Rival>) -> Option<Duration> {
-        let (seat, members, lease) = (&*step.seat, step.members, self.candidate.timing.lease);
-        // While the API server answers, the record decides about a holder that has merely fallen silent.
-        let without_api = |time| seat.api_failed.map(|_| time);
-        let after = |claim: Claim, at: Duration| match claim.kind {
-            ClaimKind::Released => Some(at),
-            _ => without_api(at + lease),
-        };
-        let own = seat.ended.filter(|(claim, at)| !self.is_outdated(claim.epoch, *at));
-        let rival = rival.filter(|rival| own.is_none_or(|(_, at)| at <= rival.heard));
-        match (rival, own) {
-            (Some(rival), _) if !rival.claim.kind.is_active() => after(rival.claim, rival.since),
-            (Some(rival), _) if members.is_on(&rival.node, &seat.links) => {
-                if rival.has_lost_agent(members) {
-                    without_api(rival.expiry(lease))
-                } else if rival.is_down(members) {
-                    Some(rival.heard)
-                } else if members.lacks_probes(&rival.node) {
-                    Some(rival.heard + CLAIM_LIFETIME.max(rival.failover_delay()))
-                } else {
-                    without_api(rival.expiry(lease))
-                }
+        let seat = &*step.seat;
+        let own_end = seat.ended.filter(|(claim, at)| !self.is_outdated(claim.epoch, *at));
+        let later_rival = rival.filter(|rival| own_end.is_none_or(|(_, at)| at <= rival.heard));
+
+        match (later_rival, own_end) {
+            (Some(rival), _) if rival.claim.kind.is_active() => {
+                self.vacant_after_silence(step, rival)
             }
-            (Some(rival), _) => without_api(rival.expiry(lease)),
-            (None, Some((claim, at))) => after(claim, at),
-            // A holder that sends no claims follows the record alone, and so does its successor.
-            (None, None) if seat.is_foreign => None,
-            (None, None) => match (self.candidate.free_at(), seat.restored) {
-                (Some(time), _) => without_api(time),
-                (None, Some((at, true))) => Some(at),
-                (None, Some((at, false))) if seat.links.is_empty() && !members.is_empty() => {
-                    Some(at + HEARTBEAT + lease)
-                }
-                (None, restored) => Some(restored?.0 + LISTENING_TIME),
-            },
+            (Some(rival), _) => self.vacant_after_end(seat, rival.claim, rival.since),
+            (None, Some((claim, at))) => self.vacant_after_end(seat, claim, at),
+            (None, None) => self.vacant_without_claims(step),
+        }
+    }
+
+    /// When the Lease counts as vacant if its holder is not heard again.
+    fn vacant_after_silence(&self, step: &Step<'_>, holder: &Rival) -> Option<Duration> {
+        let members = step.members;
+        if members.is_on(&holder.node, &step.seat.links) && !holder.has_lost_agent(members) {
+            if holder.is_down(members) {
+                return Some(holder.heard);
+            }
+            if members.lacks_probes(&holder.node) {
+                return Some(holder.heard + CLAIM_LIFETIME.max(holder.failover_delay()));
+            }
+        }
+
+        if_api_failed(step.seat, holder.expiry(self.candidate.timing.lease))
+    }
+
+    /// When the Lease counts as vacant after a tenure that `ended` with `claim`.
+    fn vacant_after_end(&self, seat: &Seat, claim: Claim, ended: Duration) -> Option<Duration> {
+        match claim.kind {
+            ClaimKind::Released => Some(ended),
+            _ => if_api_failed(seat, ended + self.candidate.timing.lease),
+        }
+    }
+
+    /// When the Lease counts as vacant if no claim to it is known.
+    fn vacant_without_claims(&self, step: &Step<'_>) -> Option<Duration> {
+        let seat = &*step.seat;
+        // A holder that sends no claims follows the record alone, and so does its successor.
+        if seat.is_foreign {
+            return None;
+        }
+        if let Some(time) = self.candidate.free_at() {
+            return if_api_failed(seat, time);
+        }
+
+        let (restored, was_owner) = seat.restored?;
+        if was_owner {
+            Some(restored)
+        } else if seat.links.is_empty() && !step.members.is_empty() {
+            Some(restored + HEARTBEAT + self.candidate.timing.lease)
+        } else {
+            Some(restored + LISTENING_TIME)
         }
     }
 
@@ -226,6 +295,7 @@ impl Succession {
     fn next_phase(&mut self, step: &mut Step<'_>, rank: usize, is_free: bool) -> Phase {
         let now = step.now.boot;
         let by_record = is_free && step.seat.has_api;
+
         match self.attempt.phase {
             Phase::Idle => {
                 self.attempt.phase = Phase::Waiting(now.max(self.attempt.not_before));
@@ -236,54 +306,69 @@ impl Succession {
                     return Phase::Waiting(since);
                 }
                 step.seat.wants_check = true;
-                step.has_reached(now + CHECK_TIMEOUT);
+                step.wake_at(now + CHECK_TIMEOUT);
                 Phase::Checking(now)
             }
-            Phase::Checking(since) if step.seat.vetoed >= Some(since) => {
-                self.retry(step, RETRY_AFTER_VETO)
-            }
-            Phase::Checking(since) if step.has_reached(since + CHECK_TIMEOUT) => {
-                self.retry(step, Duration::ZERO)
-            }
-            Phase::Checking(since) => match step.seat.check.filter(|it| it.started >= since) {
-                None => Phase::Checking(since),
-                Some(check) if by_record => match self.kept_until(step, check) {
-                    Some(time) if now < time => self.retry(step, RETRY_AFTER_CHECK.min(time - now)),
-                    _ => Phase::Acquiring(now + self.candidate.timing.request()),
-                },
-                Some(check) if check.responder.is_some() => self.retry(step, RETRY_AFTER_CHECK),
-                Some(_)
-                    if !std::mem::take(&mut self.attempt.has_heard)
-                        && (self.attempt.was_deaf || !self.hears_network(step, since)) =>
-                {
-                    if self.needs_witness(step) {
-                        self.candidate.ask_now(step.now);
-                    }
-                    self.attempt.phase = Phase::Deaf(since);
-                    self.next_phase(step, rank, is_free)
-                }
-                Some(_) => {
-                    let unwitnessed = self.unwitnessed(step);
-                    self.take(step, self.newest_epoch(step).map_or(0, next_epoch), unwitnessed);
-                    Phase::Idle
-                }
-            },
-            Phase::Deaf(since) => {
-                self.attempt.has_heard = self.hears_network(step, since);
-                self.attempt.was_deaf = !self.attempt.has_heard;
-                if let Some(delay) = self.delay_after_outage(step, since) {
-                    self.attempt.has_heard = false;
-                    return self.retry(step, delay);
-                }
-                match self.attempt.has_heard || step.has_reached(since + RETRY_AFTER_CHECK) {
-                    true => self.retry(step, Duration::ZERO),
-                    false => Phase::Deaf(since),
-                }
-            }
+            Phase::Checking(since) => self.continue_check(step, since, by_record),
+            Phase::Deaf(since) => self.continue_listening(step, since),
             Phase::Acquiring(until) if by_record && !step.has_reached(until) => {
                 Phase::Acquiring(until)
             }
             Phase::Acquiring(_) => self.retry(step, Duration::ZERO),
+        }
+    }
+
+    /// Advances the check that began at `since`. `by_record`: the record is free, and can be written.
+    fn continue_check(&mut self, step: &mut Step<'_>, since: Duration, by_record: bool) -> Phase {
+        let now = step.now.boot;
+        if step.seat.vetoed >= Some(since) {
+            return self.retry(step, RETRY_AFTER_VETO);
+        }
+        if step.has_reached(since + CHECK_TIMEOUT) {
+            return self.retry(step, Duration::ZERO);
+        }
+        let Some(check) = step.seat.check.filter(|check| check.started >= since) else {
+            return Phase::Checking(since);
+        };
+
+        if by_record {
+            return match self.kept_until(step, check) {
+                Some(time) if now < time => self.retry(step, RETRY_AFTER_CHECK.min(time - now)),
+                _ => Phase::Acquiring(now + self.candidate.timing.request()),
+            };
+        }
+        if check.responder.is_some() {
+            return self.retry(step, RETRY_AFTER_CHECK);
+        }
+
+        let has_heard = std::mem::take(&mut self.attempt.has_heard);
+        if !has_heard && (self.attempt.was_deaf || !self.hears_network(step, since)) {
+            if self.needs_witness(step) {
+                self.candidate.ask_now(step.now);
+            }
+            return self.continue_listening(step, since);
+        }
+
+        let unwitnessed = self.unwitnessed(step);
+        let epoch = self.newest_epoch(step).map_or(0, next_epoch);
+        self.take(step, epoch, unwitnessed);
+        Phase::Idle
+    }
+
+    /// Waits to hear the network, which was silent during the check that began at `since`.
+    fn continue_listening(&mut self, step: &mut Step<'_>, since: Duration) -> Phase {
+        self.attempt.has_heard = self.hears_network(step, since);
+        self.attempt.was_deaf = !self.attempt.has_heard;
+
+        if let Some(delay) = self.delay_after_outage(step, since) {
+            self.attempt.has_heard = false;
+            return self.retry(step, delay);
+        }
+
+        if self.attempt.has_heard || step.has_reached(since + RETRY_AFTER_CHECK) {
+            self.retry(step, Duration::ZERO)
+        } else {
+            Phase::Deaf(since)
         }
     }
 
@@ -344,15 +429,21 @@ impl Succession {
         if self.candidate.holds() || step.seat.was_owner() {
             return Duration::ZERO;
         }
-        let last = turn(step.members.len().saturating_sub(1).max(SUCCESSORS - 1));
-        let turn = turn(rank) + if self.candidate.defers() { last + 1 } else { 0 };
+
+        let mut turns = turn(rank);
+        if self.candidate.defers() {
+            let last_rank = step.members.len().saturating_sub(1).max(SUCCESSORS - 1);
+            turns += turn(last_rank) + 1;
+        }
+
         let yields = rank >= SUCCESSORS && step.seat.intended.is_some_and(|at| since < at + GRACE);
-        TURN * turn + if yields { GRACE } else { Duration::ZERO }
+        let grace = if yields { GRACE } else { Duration::ZERO };
+        TURN * turns + grace
     }
 
     fn retry(&mut self, step: &mut Step<'_>, after: Duration) -> Phase {
         self.attempt.not_before = step.now.boot + after.max(TURN);
-        step.has_reached(self.attempt.not_before);
+        step.wake_at(self.attempt.not_before);
         Phase::Waiting(self.attempt.not_before)
     }
 
@@ -360,9 +451,11 @@ impl Succession {
     ///
     /// An answer on the link delays a takeover only that long, because switches and routers answer for absent hosts.
     fn kept_until(&self, step: &Step<'_>, check: Check) -> Option<Duration> {
-        let (lease, links) = (self.candidate.timing.lease, &step.seat.links);
+        let lease = self.candidate.timing.lease;
+        let links = &step.seat.links;
         let is_answered = check.responder.is_some();
-        match self.rival(step).filter(|it| it.claim.kind.is_active()) {
+
+        match self.rival(step).filter(|rival| rival.claim.kind.is_active()) {
             Some(rival) if rival.claim.kind == ClaimKind::Held => None,
             Some(rival) => {
                 let may_answer = is_answered
@@ -379,6 +472,12 @@ impl Succession {
             }
         }
     }
+}
+
+/// `time`, if requests fail. While the API server answers, the record decides about a holder that has merely fallen
+/// silent.
+fn if_api_failed(seat: &Seat, time: Duration) -> Option<Duration> {
+    seat.api_failed.is_some().then_some(time)
 }
 
 /// After the first successors, each turn has twice as many hosts as the one before.
