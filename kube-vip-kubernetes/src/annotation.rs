@@ -54,6 +54,7 @@ impl Annotation {
             SERVICES_PEER => server.installation().peer_annotation(),
             _ => key.to_owned(),
         };
+
         let writer = Writer {
             written_key,
             server: LazyClient::new(server),
@@ -114,25 +115,31 @@ impl Writer {
                 }
                 continue;
             }
+
             let text = self.text.borrow().clone();
             let result = self.write(Some(&text)).await;
             let failed = result.is_err();
             let is_forbidden = result.as_ref().is_err_and(error::is_forbidden);
             self.log(result.err().map(|error| error::of_request(&error)));
+
             if failed {
                 self.server.renew();
                 sleep(pause).await;
                 pause = if is_forbidden { (pause * 2).min(MAX_BACKOFF) } else { MIN_BACKOFF };
                 continue;
             }
+
             pause = MIN_BACKOFF;
-            let shown = async {
-                while self.is_published() == Some(false)
-                    && *self.text.borrow() == text
-                    && self.nodes.changed().await.is_ok()
-                {}
-            };
-            let _ = timeout(CONFIRM_TIMEOUT, shown).await;
+            let _ = timeout(CONFIRM_TIMEOUT, self.wait_until_shown(&text)).await;
+        }
+    }
+
+    /// Waits until the watch shows the `written` text, or another text is due.
+    async fn wait_until_shown(&mut self, written: &str) {
+        while self.is_published() == Some(false) && *self.text.borrow() == written {
+            if self.nodes.changed().await.is_err() {
+                return;
+            }
         }
     }
 
@@ -150,12 +157,13 @@ impl Writer {
     }
 
     fn log(&self, error: Option<String>) {
-        let describe = |error| {
+        let notice = error.as_ref().map(|error| {
             format!(
                 "failed to annotate this Node: {error}; peers find this agent once the API server accepts that"
             )
-        };
-        let before = self.last_error.send_replace(error.as_ref().map(describe));
+        });
+        let before = self.last_error.send_replace(notice);
+
         match error {
             Some(error) if before != *self.last_error.borrow() => {
                 warn!(%error, "failed to annotate this Node; peers that do not know this agent yet cannot discover it");

@@ -253,27 +253,29 @@ impl<S> Reflector<S> {
         S: Cache<K>,
     {
         let what = self.what;
-        match event {
+        let event = match event {
+            Ok(event) => event,
             Err(error) => {
                 if self.last_error.as_ref() != Some(&error) {
                     warn!(%error, "failed to watch {what}; the cache may be stale");
                     self.last_error = Some(error);
                 }
+                return;
             }
-            Ok(event) => {
-                // `Init` precedes the list request, so it does not indicate recovery.
-                let begins = matches!(event, Event::Init);
-                if !begins && self.last_error.take().is_some() {
-                    info!("resumed watching {what}");
-                }
-                let (listed, is_complete) = (&mut self.listed, matches!(event, Event::InitDone));
-                if self.known.send_if_modified(|known| apply::<K, S>(known, listed, event)) {
-                    self.registration.changed();
-                }
-                if is_complete {
-                    self.registration.listed();
-                }
-            }
+        };
+
+        // `Init` precedes the list request, so it does not indicate recovery.
+        let begins = matches!(event, Event::Init);
+        if !begins && self.last_error.take().is_some() {
+            info!("resumed watching {what}");
+        }
+
+        let is_complete = matches!(event, Event::InitDone);
+        if self.known.send_if_modified(|known| apply::<K, S>(known, &mut self.listed, event)) {
+            self.registration.changed();
+        }
+        if is_complete {
+            self.registration.listed();
         }
     }
 }
@@ -305,7 +307,9 @@ fn apply<K: Cached, S: Cache<K>>(
         Event::Apply(object) => {
             known.get_or_insert_default().set(K::name(&object), K::read(&object))
         }
-        Event::Delete(object) => known.as_mut().is_some_and(|it| it.set(K::name(&object), None)),
+        Event::Delete(object) => {
+            known.as_mut().is_some_and(|cache| cache.set(K::name(&object), None))
+        }
     }
 }
 

@@ -102,11 +102,13 @@ impl<P: Protocol> Campaign<P> {
     pub(crate) async fn run(&mut self, mut controls: watch::Receiver<Control>, grace: Duration) {
         let mut leave_by = None;
         self.step(P::WAKE).await;
+
         loop {
             let now = self.fence.now();
             if leave_by.is_some_and(|end| end <= now || self.protocol.is_out()) {
                 return;
             }
+
             let wake = self.protocol.wake().min(leave_by.unwrap_or(Duration::MAX));
             let events = tokio::select! {
                 response = response(&mut self.pending) => {
@@ -132,6 +134,7 @@ impl<P: Protocol> Campaign<P> {
                 }
                 () = sleep(wake.saturating_sub(now)) => vec![P::WAKE],
             };
+
             for event in events {
                 self.step(event).await;
             }
@@ -177,6 +180,7 @@ impl<P: Protocol> Campaign<P> {
                 Action::Ask(request) => self.pending = self.protocol.send(request),
             }
         }
+
         self.state.publish(self.protocol.standing(self.fence.now()), &self.lease);
     }
 }

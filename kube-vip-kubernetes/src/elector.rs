@@ -180,6 +180,7 @@ impl ElectionState {
             if *old == state {
                 return false;
             }
+
             match &state {
                 Standing::Owner { epoch } => info!(%lease, epoch, "owned by this host"),
                 Standing::Follower { holder } => {

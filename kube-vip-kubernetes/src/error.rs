@@ -25,7 +25,10 @@ impl LastError {
         recovered: impl FnOnce(),
     ) {
         if error != self.0 {
-            error.as_deref().map_or_else(recovered, failed);
+            match &error {
+                Some(error) => failed(error),
+                None => recovered(),
+            }
             self.0 = error;
         }
     }
@@ -56,7 +59,10 @@ impl<K: Ord + Clone> LastErrors<K> {
         recovered: impl FnOnce(),
     ) {
         let previous = self.failing.remove(key);
-        self.failing.extend(error.clone().map(|error| (key.clone(), error)));
+        if let Some(error) = &error {
+            self.failing.insert(key.clone(), error.clone());
+        }
+
         if self.failing.is_empty() || error.is_some() && error != previous {
             self.logged.note(error, failed, recovered);
         }

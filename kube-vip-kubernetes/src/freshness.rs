@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use http::Request;
+use http::{Request, Response};
 use kube::Client;
 use kube::client::Body;
 use tokio::time::Instant;
@@ -39,30 +39,37 @@ struct State {
     restored: Option<(Instant, Duration)>,
 }
 
+impl State {
+    /// The latest error of a watch that has never listed its objects.
+    fn first_list_error(&self) -> Option<String> {
+        let (_, error) = self.failure.as_ref()?;
+        self.resource.is_none().then(|| error.clone())
+    }
+
+    fn staleness(&self, first_list_error: Option<&str>) -> Option<Stale> {
+        if let Some((restored, _)) = self.restored {
+            let error = first_list_error.unwrap_or("no list yet").to_owned();
+            return Some(Stale { duration: restored.elapsed(), error });
+        }
+
+        let (failed, error) = self.failure.as_ref()?;
+        let duration = failed.elapsed();
+        (duration >= GRACE).then(|| Stale { duration, error: error.clone() })
+    }
+}
+
 impl Freshness {
     /// The watched resources, each with its longest current interruption.
     pub fn resources(&self) -> BTreeMap<String, Option<Stale>> {
-        let mut resources = BTreeMap::<_, Option<Stale>>::new();
         let watches = self.watches();
         // A restored resource is stale because a first list fails, and that watch has no resource yet.
-        let first_list_error = watches.iter().find_map(|watch| {
-            let state = lock(watch);
-            Some(state.failure.as_ref().filter(|_| state.resource.is_none())?.1.clone())
-        });
+        let first_list_error = watches.iter().find_map(|watch| lock(watch).first_list_error());
+
+        let mut resources = BTreeMap::<_, Option<Stale>>::new();
         for watch in &watches {
-            let State { resource: Some(resource), failure, restored, .. } = &*lock(watch) else {
-                continue;
-            };
-            let stale = match restored {
-                Some((at, _)) => Some(Stale {
-                    duration: at.elapsed(),
-                    error: first_list_error.as_deref().unwrap_or("no list yet").to_owned(),
-                }),
-                None => failure
-                    .clone()
-                    .map(|(at, error)| Stale { duration: at.elapsed(), error })
-                    .filter(|it| it.duration >= GRACE),
-            };
+            let state = lock(watch);
+            let Some(resource) = &state.resource else { continue };
+            let stale = state.staleness(first_list_error.as_deref());
             let worst = resources.entry(resource.clone()).or_default();
             *worst = worst.take().max(stale);
         }
@@ -92,8 +99,9 @@ impl Freshness {
 
     /// Tracks a watch for as long as the result lives.
     pub(crate) fn track(&self) -> Tracker {
-        let (state, mut watches) = (Arc::default(), lock(&self.0));
-        watches.retain(|it| it.strong_count() > 0);
+        let state = Arc::default();
+        let mut watches = lock(&self.0);
+        watches.retain(|watch| watch.strong_count() > 0);
         watches.push(Arc::downgrade(&state));
         Tracker(state)
     }
@@ -105,8 +113,9 @@ pub(crate) struct Tracker(Arc<Mutex<State>>);
 
 impl Tracker {
     pub(crate) fn failed(&self, error: &str) {
-        let failure = &mut lock(&self.0).failure;
-        error.clone_into(&mut failure.get_or_insert_with(|| (Instant::now(), String::new())).1);
+        let mut state = lock(&self.0);
+        let (_, latest) = state.failure.get_or_insert_with(|| (Instant::now(), String::new()));
+        error.clone_into(latest);
     }
 
     /// Whether the server has responded, even with an error, since the last call.
@@ -116,25 +125,27 @@ impl Tracker {
 
     /// Wraps the watch's client, because no watcher event tells that the server has accepted the watch.
     pub(crate) fn observe(&self, client: Client) -> Client {
-        let (tracker, namespace) = (self.clone(), client.default_namespace().to_owned());
-        let send = move |request: Request<Body>| {
-            let (tracker, client) = (tracker.clone(), client.clone());
-            async move {
-                let kind = Kind::of(request.method(), request.uri());
-                let response = client.send(request).await?;
-                lock(&tracker.0).has_response = true;
-                if response.status().is_success() {
-                    tracker.succeeded(kind);
-                }
-                Ok::<_, kube::Error>(response)
-            }
-        };
-        Client::new(service_fn(send), namespace)
+        let tracker = self.clone();
+        let namespace = client.default_namespace().to_owned();
+        let service = service_fn(move |request| tracker.clone().send(client.clone(), request));
+        Client::new(service, namespace)
+    }
+
+    async fn send(self, client: Client, request: Request<Body>) -> kube::Result<Response<Body>> {
+        let kind = Kind::of(request.method(), request.uri());
+        let response = client.send(request).await?;
+
+        lock(&self.0).has_response = true;
+        if response.status().is_success() {
+            self.succeeded(kind);
+        }
+        Ok(response)
     }
 
     fn succeeded(&self, kind: Kind) {
         let mut state = lock(&self.0);
-        if state.resource.replace(kind.resource).is_none() || kind.verb == "watch" {
+        let is_first_list = state.resource.replace(kind.resource).is_none();
+        if is_first_list || kind.verb == "watch" {
             state.failure = None;
         }
     }

@@ -11,6 +11,7 @@ use kube::{Client, Error, Result};
 use serde_json::{Value, json};
 
 use crate::pools::policy::Selector;
+use crate::survey;
 
 const PAGE_SIZE: u32 = 100;
 /// `renewTime` comes from the holder's clock.
@@ -44,6 +45,7 @@ impl Permission {
             "verb": self.verb, "group": self.group, "resource": resource, "subresource": subresource,
             "namespace": self.namespace, "name": self.name,
         } } });
+
         let request = Request::new("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews")
             .create(&PostParams::default(), review.to_string().into_bytes());
         let answer: Value = client.request(request.map_err(Error::BuildRequest)?).await?;
@@ -54,7 +56,10 @@ impl Permission {
 impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.verb, self.resource)?;
-        self.namespace.iter().try_for_each(|namespace| write!(f, " in {namespace}"))
+        if let Some(namespace) = &self.namespace {
+            write!(f, " in {namespace}")?;
+        }
+        Ok(())
     }
 }
 
@@ -85,33 +90,43 @@ pub async fn other_status_writers(
     namespace: Option<&str>,
     serves: impl Fn(Option<&str>) -> bool,
 ) -> Result<BTreeMap<String, String>> {
-    let scope = namespace.map(|it| format!("namespaces/{it}/")).unwrap_or_default();
-    let (mut page, mut writers) = (ListParams::default().limit(PAGE_SIZE), BTreeMap::new());
+    let scope = survey::scope(namespace);
+    let mut page = ListParams::default().limit(PAGE_SIZE);
+
+    let mut writers = BTreeMap::new();
     loop {
         let request = Request::new(format!("/api/v1/{scope}services")).list(&page);
         let list: Value = client.request(request.map_err(Error::BuildRequest)?).await?;
+
         for service in items(&list["items"]) {
-            let (metadata, spec) = (&service["metadata"], &service["spec"]);
+            let metadata = &service["metadata"];
+            let spec = &service["spec"];
             let is_ours = spec["type"] == "LoadBalancer"
                 && serves(spec["loadBalancerClass"].as_str())
                 && metadata["annotations"]["kube-vip.io/ignore"] != "true";
-            for entry in items(&metadata["managedFields"]).filter(|_| is_ours) {
-                let manager = text(&entry["manager"]);
-                if entry["fieldsV1"]["f:status"]["f:loadBalancer"].is_object()
-                    && !manager.starts_with("kube-vip")
-                {
-                    writers.insert(
-                        manager.to_owned(),
-                        format!("{}/{}", text(&metadata["namespace"]), text(&metadata["name"])),
-                    );
-                }
+            if !is_ours {
+                continue;
+            }
+
+            for manager in foreign_status_managers(metadata) {
+                let name = format!("{}/{}", text(&metadata["namespace"]), text(&metadata["name"]));
+                writers.insert(manager.to_owned(), name);
             }
         }
+
         match text(&list["metadata"]["continue"]) {
             "" => return Ok(writers),
             token => page = page.continue_token(token),
         }
     }
+}
+
+/// The field managers of a Service's `status.loadBalancer`, other than kube-vip.
+fn foreign_status_managers(metadata: &Value) -> impl Iterator<Item = &str> {
+    items(&metadata["managedFields"])
+        .filter(|entry| entry["fieldsV1"]["f:status"]["f:loadBalancer"].is_object())
+        .map(|entry| text(&entry["manager"]))
+        .filter(|manager| !manager.starts_with("kube-vip"))
 }
 
 /// All objects at an API path that match `query`. Empty if the kind is unknown.
@@ -155,12 +170,19 @@ pub async fn control_plane_addresses(client: &Client) -> Result<Vec<(String, IpA
         Err(Error::Api(status)) if status.code == 403 => return Ok(Vec::new()),
         result => result?,
     };
-    let addresses = items(&list["items"]).flat_map(|node| {
-        let internal = items(&node["status"]["addresses"]).filter(|it| it["type"] == "InternalIP");
+
+    let mut addresses = Vec::new();
+    for node in items(&list["items"]) {
         let name = text(&node["metadata"]["name"]);
-        internal.filter_map(move |it| Some((name.to_owned(), text(&it["address"]).parse().ok()?)))
-    });
-    Ok(addresses.collect())
+        for entry in items(&node["status"]["addresses"]) {
+            if entry["type"] == "InternalIP"
+                && let Ok(address) = text(&entry["address"]).parse()
+            {
+                addresses.push((name.to_owned(), address));
+            }
+        }
+    }
+    Ok(addresses)
 }
 
 /// The elements of an array, which may be absent.

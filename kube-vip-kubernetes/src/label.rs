@@ -65,6 +65,7 @@ impl Writer {
             let result = self.write(address, &updates).await;
             let failed = result.is_err();
             self.log(result.err());
+
             if failed {
                 self.server.renew();
                 tokio::select! {
@@ -86,15 +87,26 @@ impl Writer {
         let value = address.map(value);
         let patch = json!({ "metadata": { "labels": { HAS_IP: value } } });
         api.patch(&self.node, &PatchParams::default(), &Patch::Merge(patch)).await?;
+
         let Some(value) = value else { return Ok(()) };
-        // Remove the label from failed hosts, which could not remove it themselves.
-        let with = ListParams::default().labels(&format!("{HAS_IP}={value}"));
-        for other in api.list(&with).await? {
+        self.remove_stale_labels(&api, &value, updates).await
+    }
+
+    /// Removes the label from failed hosts, which could not remove it themselves.
+    async fn remove_stale_labels(
+        &self,
+        api: &Api<Node>,
+        value: &str,
+        updates: &watch::Receiver<Option<IpAddr>>,
+    ) -> kube::Result<()> {
+        let labelled = ListParams::default().labels(&format!("{HAS_IP}={value}"));
+        for other in api.list(&labelled).await? {
             let name = other.name_any();
             // If ownership has changed meanwhile, the other Node's label may be correct.
             if name == self.node || updates.has_changed().unwrap_or(true) {
                 continue;
             }
+
             // Refused if the Node has changed since it was listed.
             let version = other.metadata.resource_version;
             let labels = json!({ HAS_IP: null });
@@ -117,6 +129,7 @@ impl Writer {
             ),
             error => error.to_string(),
         });
+
         self.last_error.note(
             error,
             |error| warn!(%error, "failed to update the Node label {HAS_IP}"),

@@ -123,22 +123,27 @@ impl Cached for Node {
     fn read(object: &Object) -> Option<Self> {
         // Intern the name, so that EndpointSlices can refer to it without using their namespace's quota.
         Symbol::of_node(&object.name_any());
-        let known = |key: &'static str| Some((key, object.annotations().get(key)?.clone()));
-        let Object { spec, status, .. } = object;
-        let pods = spec.pod_cidr.iter().chain(&spec.pod_cidrs);
-        let mut pods: Vec<IpNet> = pods.filter_map(|it| it.parse().ok()).collect();
-        pods.dedup();
-        let is_true =
-            |kind| status.conditions.iter().any(|it| it.kind == kind && it.status == "True");
-        let internal = status.addresses.iter().filter(|it| it.kind == "InternalIP");
 
+        let Object { spec, status, .. } = object;
+        let cidrs = spec.pod_cidr.iter().chain(&spec.pod_cidrs);
+        let mut pods: Vec<IpNet> = cidrs.filter_map(|cidr| cidr.parse().ok()).collect();
+        pods.dedup();
+        let internal = status.addresses.iter().filter(|entry| entry.kind == "InternalIP");
+
+        let lacks_network = has_condition(object, WITHOUT_NETWORK);
         let is_excluded = object.labels().contains_key(EXCLUDED)
-            || is_true(WITHOUT_NETWORK)
-            || spec.taints.iter().any(|it| it.key == OUT_OF_SERVICE);
+            || lacks_network
+            || spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE);
         let is_cordoned =
-            spec.unschedulable || spec.taints.iter().any(|it| it.effect == "NoExecute");
-        let mut peers: PeerAnnotations = annotation::KEYS.into_iter().filter_map(known).collect();
-        if is_true(WITHOUT_NETWORK) {
+            spec.unschedulable || spec.taints.iter().any(|taint| taint.effect == "NoExecute");
+
+        let mut peers = PeerAnnotations::new();
+        for key in annotation::KEYS {
+            if let Some(text) = object.annotations().get(key) {
+                peers.insert(key, text.clone());
+            }
+        }
+        if lacks_network {
             peers.insert(WITHOUT_NETWORK, String::new());
         }
         if is_cordoned && !is_excluded {
@@ -146,8 +151,8 @@ impl Cached for Node {
         }
 
         Some(Self {
-            addresses: internal.filter_map(|it| address(&it.address)).collect(),
-            ready: is_true("Ready"),
+            addresses: internal.filter_map(|entry| address(&entry.address)).collect(),
+            ready: has_condition(object, "Ready"),
             spared: is_excluded || is_cordoned,
             created: object.metadata.creation_timestamp.clone(),
             control_plane: object.labels().contains_key(CONTROL_PLANE),
@@ -155,6 +160,13 @@ impl Cached for Node {
             peers,
         })
     }
+}
+
+fn has_condition(node: &Object, kind: &str) -> bool {
+    node.status
+        .conditions
+        .iter()
+        .any(|condition| condition.kind == kind && condition.status == "True")
 }
 
 /// Parses a node address, rejecting those that other hosts cannot reach. The API server does not validate them, and
@@ -165,8 +177,8 @@ fn address(text: &str) -> Option<IpAddr> {
         IpAddr::V4(v4) => v4.is_broadcast(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
     };
-    let is_nobodys = address.is_loopback() || address.is_unspecified() || address.is_multicast();
-    (!is_local && !is_nobodys).then_some(address)
+    let is_special = address.is_loopback() || address.is_unspecified() || address.is_multicast();
+    (!is_local && !is_special).then_some(address)
 }
 
 #[deprecated = "renamed to `NodeFilter`"]

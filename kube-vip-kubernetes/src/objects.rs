@@ -356,16 +356,20 @@ struct ReadLeaseSpec {
 
 /// An unparsable timestamp becomes `None`. The holder stays valid, since expiry uses the local clock.
 fn lease_spec<'de, D: Deserializer<'de>>(spec: D) -> Result<Option<LeaseSpec>, D::Error> {
-    let time = |text: Option<String>| text?.parse().ok().map(MicroTime);
-    Ok(Option::<ReadLeaseSpec>::deserialize(spec)?.map(|it| LeaseSpec {
-        acquire_time: time(it.acquire_time),
-        holder_identity: it.holder_identity,
-        lease_duration_seconds: it.lease_duration_seconds,
-        lease_transitions: it.lease_transitions,
-        preferred_holder: it.preferred_holder,
-        renew_time: time(it.renew_time),
-        strategy: it.strategy,
+    let Some(spec) = Option::<ReadLeaseSpec>::deserialize(spec)? else { return Ok(None) };
+    Ok(Some(LeaseSpec {
+        acquire_time: spec.acquire_time.as_deref().and_then(parse_micro_time),
+        holder_identity: spec.holder_identity,
+        lease_duration_seconds: spec.lease_duration_seconds,
+        lease_transitions: spec.lease_transitions,
+        preferred_holder: spec.preferred_holder,
+        renew_time: spec.renew_time.as_deref().and_then(parse_micro_time),
+        strategy: spec.strategy,
     }))
+}
+
+fn parse_micro_time(text: &str) -> Option<MicroTime> {
+    text.parse().ok().map(MicroTime)
 }
 
 /// A complete Service, safe to write back.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt as _;
+use ipnet::IpNet;
 use kube::api::{ListParams, WatchParams};
 use kube::runtime::watcher::Config;
 use kube::{Api, ResourceExt as _};
@@ -66,14 +67,13 @@ impl NodePods {
 
     /// Lists the Pods once.
     pub async fn list(&mut self) -> Result<Pods, String> {
-        let (mut pods, mut params) = (
-            Pods::new(),
-            ListParams::default().fields(&self.fields()).limit(cache::SMALL_PAGE_SIZE),
-        );
+        let mut params = ListParams::default().fields(&self.fields()).limit(cache::SMALL_PAGE_SIZE);
+        let mut pods = Pods::new();
         loop {
-            let page = self.api().await?.list(&params).await.map_err(|it| self.describe(&it))?;
-            pods.extend(page.iter().filter_map(|it| Some((name_of(it), Pod::read(it)?))));
-            params.continue_token = page.metadata.continue_.filter(|it| !it.is_empty());
+            let page = self.api().await?.list(&params).await.map_err(|error| self.fail(&error))?;
+            pods.extend(page.iter().filter_map(|pod| Some((name_of(pod), Pod::read(pod)?))));
+
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if params.continue_token.is_none() {
                 return Ok(pods);
             }
@@ -85,18 +85,20 @@ impl NodePods {
     /// # Errors
     /// The request failed for another reason.
     pub async fn watch(&mut self) -> Result<Option<watch::Receiver<Option<Pods>>>, String> {
-        let (pods, fields) = (self.api().await?, self.fields());
+        let pods = self.api().await?;
+        let fields = self.fields();
+
         // A refusal arrives as the first event.
         let params = WatchParams::default().fields(&fields).timeout(1);
         let probe = async { Box::pin(pods.watch(&params, "0").await?).try_next().await };
         match probe.await {
             Ok(_) => {
-                let (api, config) =
-                    (api(self.namespace.as_deref()), Config::default().fields(&fields));
+                let api = api(self.namespace.as_deref());
+                let config = Config::default().fields(&fields);
                 Ok(Some(cache::follow::<Pod, _>(self.access.clone(), "Pods", api, config)))
             }
             Err(error) if is_forbidden(&error) => Ok(None),
-            Err(error) => Err(self.describe(&error)),
+            Err(error) => Err(self.fail(&error)),
         }
     }
 
@@ -105,18 +107,15 @@ impl NodePods {
         &self,
         services: BTreeSet<Name>,
     ) -> watch::Receiver<Option<BTreeMap<Name, Endpoints>>> {
-        let names: Vec<&str> = services.iter().map(|it| &*it.name).collect();
+        let names: Vec<&str> = services.iter().map(|service| &*service.name).collect();
         let config = Config::default().labels(&format!("{SERVICE_LABEL} in ({})", names.join(",")));
-        let node = Some(self.node.clone());
-        let trim = move |slice: &mut objects::EndpointSlice| {
-            let is_wanted = service_of(slice).is_some_and(|it| services.contains(&it));
-            slice.endpoints.get_or_insert_default().retain(|it| is_wanted && it.node_name == node);
-        };
         let events = cache::events(self.access.clone(), api(self.namespace.as_deref()), config);
-        cache::from_events::<Endpoints, _>(
-            "egress EndpointSlices",
-            events.map_ok(move |it| it.modify(&trim)),
-        )
+
+        let node = self.node.clone();
+        let events = events.map_ok(move |event| {
+            event.modify(|slice| retain_local_endpoints(slice, &services, &node))
+        });
+        cache::from_events::<Endpoints, _>("egress EndpointSlices", events)
     }
 
     /// Empty where kube-controller-manager is not a Pod that this agent may list.
@@ -125,21 +124,17 @@ impl NodePods {
     /// The request failed for another reason.
     pub async fn cluster_networks(&mut self) -> Result<ClusterNetworks, String> {
         let api = Api::<objects::Pod>::namespaced(self.api().await?.into_client(), "kube-system");
-        let pods = match api
-            .list(&ListParams::default().labels("component=kube-controller-manager"))
-            .await
-        {
+        let params = ListParams::default().labels("component=kube-controller-manager");
+        let managers = match api.list(&params).await {
+            Ok(list) => list.items,
             Err(error) if is_forbidden(&error) => Vec::new(),
-            result => result.map_err(|it| self.describe(&it))?.items,
+            Err(error) => return Err(self.fail(&error)),
         };
-        let [pods, services] = ["--cluster-cidr=", "--service-cluster-ip-range="].map(|flag| {
-            let containers = pods.iter().flat_map(|it| &it.spec.containers);
-            let values = containers
-                .flat_map(|it| it.command.iter().chain(&it.args))
-                .filter_map(|it| it.strip_prefix(flag));
-            values.flat_map(|it| it.split(',')).filter_map(|it| it.trim().parse().ok()).collect()
-        });
-        Ok(ClusterNetworks { pods, services })
+
+        Ok(ClusterNetworks {
+            pods: networks_in_flag(&managers, "--cluster-cidr="),
+            services: networks_in_flag(&managers, "--service-cluster-ip-range="),
+        })
     }
 
     fn fields(&self) -> String {
@@ -147,14 +142,12 @@ impl NodePods {
     }
 
     async fn api(&mut self) -> Result<Api<objects::Pod>, String> {
-        self.server
-            .client()
-            .await
-            .map(api(self.namespace.as_deref()))
-            .map_err(|it| self.describe(&it))
+        let client = self.server.client().await.map_err(|error| self.fail(&error))?;
+        Ok(api(self.namespace.as_deref())(client))
     }
 
-    fn describe(&mut self, error: &kube::Error) -> String {
+    /// Drops the client after a failed request, and returns the error's text.
+    fn fail(&mut self, error: &kube::Error) -> String {
         self.server.renew();
         let remedy = if is_forbidden(error) {
             "; apply `kube-vip manifest rbac --features egress`"
@@ -179,13 +172,14 @@ impl Cached for Pod {
         if spec.host_network || ["Succeeded", "Failed"].contains(&&*status.phase) {
             return None;
         }
+
         let containers = status.container_statuses.iter().chain(&status.init_container_statuses);
         Some(Self {
             uid: object.uid()?,
             labels: object.labels().clone(),
-            addresses: status.pod_ips.iter().filter_map(|it| it.ip.parse().ok()).collect(),
+            addresses: status.pod_ips.iter().filter_map(|entry| entry.ip.parse().ok()).collect(),
             is_terminating: metadata.deletion_timestamp.is_some(),
-            restarts: containers.map(|it| i64::from(it.restart_count)).sum(),
+            restarts: containers.map(|container| i64::from(container.restart_count)).sum(),
         })
     }
 }
@@ -199,10 +193,32 @@ impl Cached for Endpoints {
     }
 
     fn read(slice: &Self::Object) -> Option<Self> {
-        let endpoints = slice.endpoints.as_ref().filter(|it| !it.is_empty())?;
-        let addresses = endpoints.iter().filter_map(|it| it.addresses.first()?.parse().ok());
+        let endpoints = slice.endpoints.as_ref().filter(|endpoints| !endpoints.is_empty())?;
+        let addresses =
+            endpoints.iter().filter_map(|endpoint| endpoint.addresses.first()?.parse().ok());
         Some(Self { service: service_of(slice)?, addresses: addresses.collect() })
     }
+}
+
+/// The networks in the comma-separated values of a command-line `flag`.
+fn networks_in_flag(pods: &[objects::Pod], flag: &str) -> Vec<IpNet> {
+    let containers = pods.iter().flat_map(|pod| &pod.spec.containers);
+    let arguments =
+        containers.flat_map(|container| container.command.iter().chain(&container.args));
+    let values = arguments.filter_map(|argument| argument.strip_prefix(flag));
+    let networks = values.flat_map(|value| value.split(','));
+    networks.filter_map(|network| network.trim().parse().ok()).collect()
+}
+
+/// Keeps the endpoints on `node`, and none if the slice is not of one of `services`.
+fn retain_local_endpoints(
+    slice: &mut objects::EndpointSlice,
+    services: &BTreeSet<Name>,
+    node: &str,
+) {
+    let is_wanted = service_of(slice).is_some_and(|service| services.contains(&service));
+    let endpoints = slice.endpoints.get_or_insert_default();
+    endpoints.retain(|endpoint| is_wanted && endpoint.node_name.as_deref() == Some(node));
 }
 
 fn service_of(slice: &objects::EndpointSlice) -> Option<Name> {

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::{ByteString, NamespaceResourceScope};
 use kube::{Api, Resource};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
@@ -34,8 +34,9 @@ impl Poller {
         name: &str,
         key: &str,
     ) -> Result<Option<Vec<u8>>, String> {
-        let secret = self.get::<Secret>(namespace, name).await?;
-        Ok(secret.and_then(|it| Some(it.data?.remove(key)?.0)))
+        let Some(secret) = self.get::<Secret>(namespace, name).await? else { return Ok(None) };
+        let value = secret.data.and_then(|mut data| data.remove(key));
+        Ok(value.map(|ByteString(bytes)| bytes))
     }
 
     /// The endpoints of the Service `default/kubernetes`.
@@ -44,9 +45,14 @@ impl Poller {
     /// As for [`Self::secret`].
     pub async fn api_servers(&mut self) -> Result<Vec<SocketAddr>, String> {
         let slice = self.get::<EndpointSlice>("default", "kubernetes").await?.unwrap_or_default();
-        let port = slice.ports.iter().flatten().find_map(|it| u16::try_from(it.port?).ok());
-        let addresses = slice.endpoints.iter().flat_map(|it| &it.addresses);
-        Ok(addresses.filter_map(|it| Some(SocketAddr::new(it.parse().ok()?, port?))).collect())
+        let ports = slice.ports.unwrap_or_default();
+        let Some(port) = ports.iter().find_map(|entry| u16::try_from(entry.port?).ok()) else {
+            return Ok(Vec::new());
+        };
+
+        let addresses = slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);
+        let addresses = addresses.filter_map(|address| address.parse().ok());
+        Ok(addresses.map(|address| SocketAddr::new(address, port)).collect())
     }
 
     async fn get<K>(&mut self, namespace: &str, name: &str) -> Result<Option<K>, String>
@@ -63,6 +69,7 @@ impl Poller {
             Ok(Err(error)) => error::of_request(&error),
             Err(_) => format!("timeout after {TIMEOUT:?}"),
         };
+
         self.0.renew();
         Err(error)
     }

@@ -35,10 +35,10 @@ impl<K: Hash + Eq + Clone> RateLimiter<K> {
     /// When the next token for `key` is available.
     pub(crate) fn next(&self, key: &K, now: Instant) -> Instant {
         let Rate { burst, refill } = self.rate;
-        let latest = refill * burst.saturating_sub(1);
-        self.full_at
-            .get(key)
-            .map_or(now, |full_at| (*full_at).checked_sub(latest).unwrap_or(now).max(now))
+        let Some(full_at) = self.full_at.get(key) else { return now };
+
+        let refill_of_others = refill * burst.saturating_sub(1);
+        full_at.checked_sub(refill_of_others).unwrap_or(now).max(now)
     }
 
     /// Reserves a token for `key`, and returns when it may be used.
@@ -46,6 +46,7 @@ impl<K: Hash + Eq + Clone> RateLimiter<K> {
         let next = self.next(key, now);
         let full_at = self.full_at.entry(key.clone()).or_insert(now);
         *full_at = (*full_at).max(now) + self.rate.refill;
+
         if self.full_at.len() > self.sweep {
             self.full_at.retain(|_, full_at| *full_at > now);
             self.sweep = SWEEP_THRESHOLD.max(2 * self.full_at.len());

@@ -57,10 +57,11 @@ where
     S: Stream<Item = watcher::Result<T>> + Send + 'static,
     T: Send,
 {
-    let (started, pause) = (Instant::now(), Duration::ZERO);
+    let begun = Instant::now();
     let tracker = server.freshness().track();
     let watching =
-        Watching { server, connection, tracker, begin, events: None, begun: started, pause };
+        Watching { server, connection, tracker, begin, events: None, begun, pause: Duration::ZERO };
+
     unfold(watching, async |mut watching| {
         let event = watching.next().await.inspect_err(|error| watching.tracker.failed(error));
         Some((event, watching))
@@ -76,19 +77,8 @@ where
         let events = match &mut self.events {
             Some(events) => events,
             None => {
-                // The time it took to detect a silent server counts towards the backoff.
-                let left = self.pause.saturating_sub(self.begun.elapsed());
-                sleep(left.max(self.pause.min(MIN_BACKOFF))).await;
-                self.begun = Instant::now();
-                self.pause = (self.pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
-                let config = self.server.look().await.map_err(|error| error.to_string())?;
-                let client = match self.connection {
-                    Connection::Shared => self.server.shared_client(config),
-                    Connection::Dedicated => self.server.client(config),
-                };
-                let client = client.map_err(|error| error::of_request(&error))?;
-                let events = (self.begin)(self.tracker.observe(client));
-                self.events.insert(Box::pin(events))
+                let events = self.restart().await?;
+                self.events.insert(events)
             }
         };
         let error = match events.next().await {
@@ -96,6 +86,7 @@ where
             Some(Err(error)) => error::of_watch(&error),
             None => "the watch has ended".to_owned(),
         };
+
         self.events = None;
         if !self.tracker.take_has_response() {
             self.pause = self.pause.min(MAX_UNREACHABLE_BACKOFF);
@@ -104,6 +95,24 @@ where
             self.pause = MIN_BACKOFF;
         }
         Err(error)
+    }
+
+    /// Waits for the backoff, and begins a watch with reloaded credentials.
+    async fn restart(&mut self) -> Result<Events<T>, String> {
+        // The time it took to detect a silent server counts towards the backoff.
+        let left = self.pause.saturating_sub(self.begun.elapsed());
+        sleep(left.max(self.pause.min(MIN_BACKOFF))).await;
+        self.begun = Instant::now();
+        self.pause = (self.pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
+
+        let config = self.server.look().await.map_err(|error| error.to_string())?;
+        let client = match self.connection {
+            Connection::Shared => self.server.shared_client(config),
+            Connection::Dedicated => self.server.client(config),
+        };
+        let client = client.map_err(|error| error::of_request(&error))?;
+
+        Ok(Box::pin((self.begin)(self.tracker.observe(client))))
     }
 }
 

@@ -42,6 +42,7 @@ impl Kind {
     pub(crate) fn of(method: &Method, uri: &Uri) -> Self {
         let path = uri.path().trim_matches('/');
         let parts: Vec<&str> = path.split('/').collect();
+
         // /api/v1/… and /apis/GROUP/VERSION/…
         let below = match parts[..] {
             ["api", _, ref below @ ..] | ["apis", _, _, ref below @ ..] => below,
@@ -51,29 +52,30 @@ impl Kind {
             ["namespaces", _, below @ ..] if !below.is_empty() => below,
             below => below,
         };
+
         let (resource, named) = match below {
             [] => (uri.path().to_owned(), true),
             [resource] => ((*resource).to_owned(), false),
             [resource, _] => ((*resource).to_owned(), true),
             [resource, _, subresource, ..] => (format!("{resource}/{subresource}"), true),
         };
-        let watches = || {
-            let parameters = uri.query().unwrap_or_default().split('&');
-            parameters
-                .filter_map(|it| it.strip_prefix("watch="))
-                .any(|it| it == "true" || it == "1")
-        };
+
         let verb = match *method {
             Method::POST => "create",
             Method::PUT => "update",
             Method::PATCH => "patch",
             Method::DELETE => "delete",
-            _ if watches() => "watch",
+            _ if has_watch_parameter(uri) => "watch",
             _ if named => "get",
             _ => "list",
         };
         Self { verb, resource, status: None }
     }
+}
+
+fn has_watch_parameter(uri: &Uri) -> bool {
+    let mut parameters = uri.query().unwrap_or_default().split('&');
+    parameters.any(|parameter| matches!(parameter, "watch=true" | "watch=1"))
 }
 
 impl<S> Layer<S> for Requests {
@@ -106,12 +108,12 @@ where
 
     fn call(&mut self, request: Request<A>) -> Self::Future {
         let kind = Kind::of(request.method(), request.uri());
-        let mut asked = InFlight { kind, requests: self.requests.clone() };
-        let answer = self.inner.call(request);
+        let mut in_flight = InFlight { kind, requests: self.requests.clone() };
+        let response = self.inner.call(request);
         Box::pin(async move {
-            let answer = answer.await;
-            asked.on_response(answer.as_ref().ok().map(Response::status));
-            answer
+            let response = response.await;
+            in_flight.on_response(response.as_ref().ok().map(Response::status));
+            response
         })
     }
 }

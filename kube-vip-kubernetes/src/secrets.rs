@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
@@ -31,11 +32,15 @@ pub async fn text(
     key: &str,
 ) -> Result<String, SecretError> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let missing =
-        || SecretError::Missing { namespace: namespace.to_owned(), name: name.to_owned() };
-    let secret = secrets.get_opt(name).await?.ok_or_else(missing)?;
+    let Some(secret) = secrets.get_opt(name).await? else {
+        return Err(SecretError::Missing {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        });
+    };
+
     let value = secret.data.and_then(|mut data| data.remove(key));
-    let text = value.and_then(|value| String::from_utf8(value.0).ok());
+    let text = value.and_then(|ByteString(bytes)| String::from_utf8(bytes).ok());
     text.ok_or_else(|| SecretError::Key { name: name.to_owned(), key: key.to_owned() })
 }
 
@@ -63,6 +68,6 @@ impl Cached for Values {
 
     fn read(secret: &Secret) -> Option<Self> {
         let values = secret.data.iter().flatten();
-        Some(Self(values.map(|(key, value)| (key.clone(), value.0.clone())).collect()))
+        Some(Self(values.map(|(key, ByteString(bytes))| (key.clone(), bytes.clone())).collect()))
     }
 }

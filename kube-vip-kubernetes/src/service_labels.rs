@@ -44,9 +44,14 @@ impl ServiceLabels {
         services: watch::Receiver<Option<Services>>,
     ) -> Self {
         let (managed, updates) = watch::channel(None);
-        let (server, node) = (LazyClient::new(server), node.to_owned());
-        let writer =
-            Writer { server, node, namespace, services, updates, written: BTreeSet::new() };
+        let writer = Writer {
+            server: LazyClient::new(server),
+            node: node.to_owned(),
+            namespace,
+            services,
+            updates,
+            written: BTreeSet::new(),
+        };
         Self { managed, task: tokio::spawn(writer.run()) }
     }
 
@@ -81,6 +86,7 @@ impl Writer {
         let mut last_error = LastError::default();
         // Only a complete list tells which labels belong to deleted Services.
         let _ = self.services.wait_for(Option::is_some).await;
+
         while self.updates.changed().await.is_ok() {
             let managed = self.updates.borrow_and_update().clone().unwrap_or_default();
             let error = self.write(&managed).await.err();
@@ -89,6 +95,7 @@ impl Writer {
                 |error| warn!(%error, "failed to update the {PREFIX} node labels"),
                 || info!("updated the {PREFIX} node labels"),
             );
+
             if error.is_some() {
                 self.server.renew();
                 self.updates.mark_changed();
@@ -98,19 +105,20 @@ impl Writer {
     }
 
     async fn write(&mut self, managed: &Managed) -> kube::Result<()> {
-        let provided = || managed.iter().filter_map(|(name, it)| Some((name, (*it)?)));
-        for (name, _) in provided() {
+        for (name, _) in provided(managed) {
             if self.written.insert(name.clone()) && key(name).is_none() {
                 warn!(
                     "no node label for Service {name}: NAME.NAMESPACE exceeds {MAX_NAME} characters"
                 );
             }
         }
+
         let api: Api<Node> = Api::all(self.server.client().await?);
         let mut selection = ListParams::default();
-        if !provided().any(|(_, it)| it.exclusive) {
+        if !provided(managed).any(|(_, service)| service.exclusive) {
             selection = selection.fields(&format!("metadata.name={}", self.node));
         }
+
         for node in api.list(&selection).await? {
             let name = node.name_any();
             let (labels, version) = if name == self.node {
@@ -124,13 +132,15 @@ impl Writer {
             if labels.is_empty() {
                 continue;
             }
+
             let patch = json!({ "metadata": { "labels": labels, "resourceVersion": version } });
             match api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => self.updates.mark_changed(),
                 result => drop(result?),
             }
         }
-        self.written = provided().map(|(name, _)| name.clone()).collect();
+
+        self.written = provided(managed).map(|(name, _)| name.clone()).collect();
         Ok(())
     }
 
@@ -138,25 +148,36 @@ impl Writer {
         let services = self.services.borrow();
         // Other Services belong to another instance of kube-vip.
         let is_ours = |name: Name| {
-            let is_deleted = self.namespace.as_deref().is_none_or(|it| *it == *name.namespace)
-                && services.as_ref().is_some_and(|it| !it.contains_key(&name));
+            let is_watched =
+                self.namespace.as_deref().is_none_or(|namespace| *namespace == *name.namespace);
+            let is_deleted = is_watched
+                && services.as_ref().is_some_and(|services| !services.contains_key(&name));
             is_deleted || managed.contains_key(&name) || self.written.contains(&name)
         };
         let ours = labels.keys().filter(|key| service(key).is_some_and(is_ours));
         let mut changes: Changes = ours.map(|key| (key.clone(), None)).collect();
-        changes.extend(managed.iter().filter_map(|(name, provided)| {
-            Some((key(name)?, Some(label::value(provided.as_ref()?.address))))
-        }));
+
+        for (name, service) in provided(managed) {
+            if let Some(key) = key(name) {
+                changes.insert(key, Some(label::value(service.address)));
+            }
+        }
         changes.retain(|key, value| labels.get(key) != value.as_ref());
         changes
     }
+}
+
+/// The Services that this node serves.
+fn provided(managed: &Managed) -> impl Iterator<Item = (&Name, Provided)> {
+    managed.iter().filter_map(|(name, provided)| Some((name, (*provided)?)))
 }
 
 /// The labels that a failed owner could not remove.
 fn superseded(labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
     let stale = labels.iter().filter(|(key, value)| {
         let provided = service(key).and_then(|name| *managed.get(&name)?);
-        provided.is_some_and(|it| it.exclusive && label::value(it.address) == **value)
+        provided
+            .is_some_and(|provided| provided.exclusive && label::value(provided.address) == **value)
     });
     stale.map(|(key, _)| (key.clone(), None)).collect()
 }

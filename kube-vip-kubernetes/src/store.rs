@@ -74,27 +74,36 @@ impl Store {
             Ok(Err(error)) => error::of_request(&error),
             Err(_) => format!("timeout after {TIMEOUT:?}"),
         };
+
         self.server.renew();
         Err(format!("failed to update Lease {}: {error}", self.name))
     }
 
     pub(crate) async fn read(&mut self, key: &str) -> kube::Result<Option<String>> {
         let api = Api::<Lease>::namespaced(self.server.client().await?, &self.name.namespace);
-        Ok(api.get_opt(&self.name.name).await?.and_then(|mut it| it.annotations_mut().remove(key)))
+        let Some(mut lease) = api.get_opt(&self.name.name).await? else { return Ok(None) };
+        Ok(lease.annotations_mut().remove(key))
     }
 
     async fn swap(&mut self, change: impl Fn(&mut BTreeMap<String, String>)) -> kube::Result<()> {
         let LeaseName { namespace, name } = &self.name;
         let api = Api::<Lease>::namespaced(self.server.client().await?, namespace);
+
         loop {
-            let metadata = api.get_opt(name).await?.map(|it| it.metadata).unwrap_or_default();
+            let metadata = api.get_opt(name).await?.map(|lease| lease.metadata).unwrap_or_default();
             let mut lease = Lease { metadata, spec: None };
             let before = lease.annotations().clone();
             change(lease.annotations_mut());
-            let result = match lease.metadata.name.replace(name.clone()) {
-                _ if *lease.annotations() == before => return Ok(()),
-                Some(_) => api.replace(name, &PostParams::default(), &lease).await,
-                None => api.create(&PostParams::default(), &lease).await,
+            if *lease.annotations() == before {
+                return Ok(());
+            }
+
+            let exists = lease.metadata.name.is_some();
+            lease.metadata.name = Some(name.clone());
+            let result = if exists {
+                api.replace(name, &PostParams::default(), &lease).await
+            } else {
+                api.create(&PostParams::default(), &lease).await
             };
             if !matches!(&result, Err(kube::Error::Api(status)) if status.code == 409) {
                 return result.map(drop);

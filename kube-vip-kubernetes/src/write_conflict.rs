@@ -67,36 +67,46 @@ impl ConflictReporter {
         self.reported.retain(|name| contested.contains_key(name));
         let new = contested.iter().filter(|(name, _)| !self.reported.contains(name));
         let new: Vec<_> = new.take(MAX_REPORTS).collect();
+
         for (name, uid) in new {
-            let others = match find(client, name, &self.own_manager).await {
+            let others = match read_other_managers(client, name, &self.own_manager).await {
                 Ok(others) => others,
                 Err(error) => {
                     debug!(service = %name, %error, "failed to read the Service's field managers");
                     continue;
                 }
             };
-            // Removing a field leaves no trace in `managedFields`, so any manager may be responsible.
-            let others = match others.is_empty() {
-                true => "no other field manager is recorded".to_owned(),
-                false => format!("other field managers: {}", others.join(", ")),
-            };
-            let what = self.what;
-            let note = format!(
-                "another controller keeps reverting {what}, so updates are rate-limited \
-                 ({others}); configure that controller to ignore it"
-            );
+
+            let note = self.describe(&others);
             warn!(service = %name, "write conflict on Service: {note}");
+
             let about = Subject::Service { name: name.clone(), uid: Arc::clone(uid) };
-            let (reason, action) = ("ChangedByOthers", "Write");
-            if self.events.tell(Event { about, warning: true, reason, action, note }) {
+            let event =
+                Event { about, warning: true, reason: "ChangedByOthers", action: "Write", note };
+            if self.events.tell(event) {
                 self.reported.insert(name.clone());
             }
         }
     }
+
+    fn describe(&self, managers: &[String]) -> String {
+        // Removing a field leaves no trace in `managedFields`, so any manager may be responsible.
+        let others = if managers.is_empty() {
+            "no other field manager is recorded".to_owned()
+        } else {
+            format!("other field managers: {}", managers.join(", "))
+        };
+
+        let what = self.what;
+        format!(
+            "another controller keeps reverting {what}, so updates are rate-limited \
+             ({others}); configure that controller to ignore it"
+        )
+    }
 }
 
 /// The Service's other field managers, most recent first.
-async fn find(client: &Client, name: &Name, own: &str) -> kube::Result<Vec<String>> {
+async fn read_other_managers(client: &Client, name: &Name, own: &str) -> kube::Result<Vec<String>> {
     let Name { namespace, name } = name;
     let path = format!("/api/v1/namespaces/{namespace}/services/{name}");
     let request = Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
@@ -107,7 +117,7 @@ fn other_managers(object: Object, own: &str) -> Vec<String> {
     let mut managers = object.metadata.managed_fields;
     managers.retain(|entry| entry.manager != own && !entry.manager.is_empty());
     managers.sort_by(|one, other| other.time.cmp(&one.time));
-    let mut names: Vec<String> = managers.into_iter().map(|it| it.manager).collect();
+    let mut names: Vec<String> = managers.into_iter().map(|entry| entry.manager).collect();
     names.dedup();
     names.truncate(MAX_MANAGERS);
     names

@@ -124,7 +124,7 @@ impl Access {
         Ok(config)
     }
 
-    /// The API server takes it from the User-Agent, up to the slash.
+    /// Sets the field manager, which the API server takes from the User-Agent, up to the slash.
     fn set_field_manager(&self, config: &mut Config) {
         let agent = format!("{}/{}", self.installation.field_manager(), env!("CARGO_PKG_VERSION"));
         if let Ok(agent) = HeaderValue::try_from(agent) {
@@ -222,10 +222,10 @@ impl LazyClient {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
-        let config = self.access.look().await;
-        let client = self
-            .access
-            .shared_client(config.map_err(|error| kube::Error::Service(error.into()))?)?;
+
+        let config =
+            self.access.look().await.map_err(|error| kube::Error::Service(error.into()))?;
+        let client = self.access.shared_client(config)?;
         Ok(self.client.insert(client).clone())
     }
 

@@ -77,6 +77,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
             .map_err(|source| ConnectError::File { path, source: Box::new(source) })?,
     };
     config.headers.push((USER_AGENT, HeaderValue::from_static(AGENT)));
+
     let server = match (context.server, options.own_server()) {
         (Server::AsTheySay, Some(own)) if resolves_to_vip(options, &config).await => own,
         (server, _) => server,
@@ -85,6 +86,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
         // Bypass any proxy from the environment for the local API server.
         config.proxy_url = None;
     }
+
     let (address, name) = match server {
         Server::AsTheySay => return Ok(config),
         Server::At(address) => (address, None),
@@ -95,6 +97,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
             (format!("127.0.0.1:{port}"), Some(SERVER_NAME.to_owned()))
         }
     };
+
     let url = if address.contains("://") { address.clone() } else { format!("https://{address}") };
     config.cluster_url = url.parse().map_err(|_| ConnectError::Address(address))?;
     config.tls_server_name = name;
@@ -109,10 +112,12 @@ async fn resolves_to_vip(options: &ClientOptions, config: &Config) -> bool {
     if options.names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
         return true;
     }
+
     let addresses = resolve(host).await;
     if addresses.is_empty() || addresses.iter().any(|ip| options.vips.contains(ip)) {
         return true;
     }
+
     for name in &options.names {
         if resolve(name).await.iter().any(|ip| addresses.contains(ip)) {
             return true;
@@ -126,8 +131,10 @@ async fn resolve(host: &str) -> Vec<IpAddr> {
     if let Ok(ip) = host.parse() {
         return vec![ip];
     }
-    let found = timeout(DNS_TIMEOUT, host_addresses(host)).await;
-    found.into_iter().flatten().flatten().collect()
+    match timeout(DNS_TIMEOUT, host_addresses(host)).await {
+        Ok(Ok(addresses)) => addresses,
+        Ok(Err(_)) | Err(_) => Vec::new(),
+    }
 }
 
 pub(super) async fn host_addresses(name: &str) -> std::io::Result<Vec<IpAddr>> {
@@ -145,6 +152,7 @@ fn discover(options: &ClientOptions) -> CredentialSources {
     let home = home.map(|home| Path::new(&home).join(".kube/config"));
     let files = [options.kubeconfig.clone(), Some(ADMIN.into()), home.clone()];
     let files = files.into_iter().flatten().filter(|path| path.is_file()).collect();
+
     let in_cluster = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
         && Path::new(SERVICE_ACCOUNT).join("token").is_file();
     CredentialSources { files, home, in_cluster }

@@ -16,8 +16,8 @@ use tower::{BoxError, Layer, Service};
 
 use super::{Access, ConnectError};
 
-type Answer = Response<Box<DynBody>>;
-type Pending = Pin<Box<dyn Future<Output = Result<Answer, BoxError>> + Send>>;
+type BoxedResponse = Response<Box<DynBody>>;
+type Pending = Pin<Box<dyn Future<Output = Result<BoxedResponse, BoxError>> + Send>>;
 
 /// Middleware that falls back to `super-admin.conf`, if this host has it.
 #[derive(Clone)]
@@ -32,14 +32,14 @@ impl FallbackLayer {
     }
 
     /// Sends the request with the fallback credentials. `None` if that fails or is denied too.
-    async fn retry(&self, request: Request<Body>) -> Option<Answer> {
+    async fn retry(&self, request: Request<Body>) -> Option<BoxedResponse> {
         let client = self.access.with_super_admin(self.connect_timeout).await?;
-        let answer = client.send(request).await.ok()?;
-        if [StatusCode::FORBIDDEN, StatusCode::UNAUTHORIZED].contains(&answer.status()) {
+        let response = client.send(request).await.ok()?;
+        if [StatusCode::FORBIDDEN, StatusCode::UNAUTHORIZED].contains(&response.status()) {
             return None;
         }
         self.access.log_fallback();
-        Some(answer.map(|body| Box::new(body.map_err(BoxError::from)) as Box<DynBody>))
+        Some(response.map(|body| Box::new(body.map_err(BoxError::from)) as Box<DynBody>))
     }
 }
 
@@ -59,10 +59,10 @@ pub(super) struct FallbackService<S> {
 
 impl<S> Service<Request<Body>> for FallbackService<S>
 where
-    S: Service<Request<Body>, Response = Answer, Error = BoxError>,
+    S: Service<Request<Body>, Response = BoxedResponse, Error = BoxError>,
     S::Future: Send + 'static,
 {
-    type Response = Answer;
+    type Response = BoxedResponse;
     type Error = BoxError;
     type Future = Pending;
 
@@ -71,25 +71,29 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Pending {
-        let (same, fallback) = (copy(&request), self.fallback.clone());
-        let answer = self.inner.call(request);
+        let copy = copy(&request);
+        let fallback = self.fallback.clone();
+        let response = self.inner.call(request);
+
         Box::pin(async move {
-            let answer = answer.await?;
-            let Some(same) = same.filter(|_| answer.status() == StatusCode::FORBIDDEN) else {
-                return Ok(answer);
-            };
-            Ok(fallback.retry(same).await.unwrap_or(answer))
+            let response = response.await?;
+            match copy {
+                Some(copy) if response.status() == StatusCode::FORBIDDEN => {
+                    Ok(fallback.retry(copy).await.unwrap_or(response))
+                }
+                _ => Ok(response),
+            }
         })
     }
 }
 
 /// Clones a request; `None` if its body is a stream.
 fn copy(request: &Request<Body>) -> Option<Request<Body>> {
-    let mut same = Request::new(request.body().try_clone()?);
-    *same.method_mut() = request.method().clone();
-    *same.uri_mut() = request.uri().clone();
-    *same.headers_mut() = request.headers().clone();
-    Some(same)
+    let mut copy = Request::new(request.body().try_clone()?);
+    *copy.method_mut() = request.method().clone();
+    *copy.uri_mut() = request.uri().clone();
+    *copy.headers_mut() = request.headers().clone();
+    Some(copy)
 }
 
 /// A client that fails every request with `error`.

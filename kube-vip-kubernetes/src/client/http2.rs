@@ -45,7 +45,8 @@ impl Connector {
     pub(super) fn new(config: &Config) -> kube::Result<Self> {
         let mut tls = config.rustls_client_config()?;
         tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let (url, name) = (config.cluster_url.clone(), config.tls_server_name.clone());
+        let url = config.cluster_url.clone();
+        let name = config.tls_server_name.clone();
         Ok(Self { url, name, tls: Arc::new(tls).into() })
     }
 
@@ -56,9 +57,12 @@ impl Connector {
         let tcp = connect_tcp(self.url.clone()).await?;
         let tls =
             with_timeout(timeouts::REPLY, "TLS handshake", self.tls.connect(name, tcp)).await??;
-        if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
+
+        let (_, session) = tls.get_ref();
+        if session.alpn_protocol() != Some(b"h2") {
             return Ok(None);
         }
+
         let (sender, mut connection) = Builder::new()
             .enable_push(false)
             .initial_max_send_streams(100)
@@ -67,6 +71,7 @@ impl Connector {
             .initial_connection_window_size(WINDOW * MAX_CLIENTS)
             .handshake(tls)
             .await?;
+
         let pings = connection.ping_pong().ok_or("failed to enable HTTP/2 pings")?;
         let timed_out = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&timed_out);
@@ -124,6 +129,7 @@ impl Connection {
     pub(super) async fn send(self, request: Request<Body>) -> Result<Response, BoxError> {
         let (head, body) = request.into_parts();
         let body = body.collect_bytes().await?;
+
         let exchange = async {
             let mut sender = self.sender.clone().ready().await?;
             let (response, mut stream) =
@@ -134,6 +140,7 @@ impl Connection {
             }
             response.await
         };
+
         let response = exchange.await.map_err(|error| self.error(error))?;
         Ok(response.map(|stream| self.body(stream)))
     }
@@ -149,9 +156,10 @@ impl Connection {
     }
 
     fn error(&self, error: h2::Error) -> BoxError {
-        match self.timed_out.load(Ordering::Acquire) {
-            true => Timeout("HTTP/2 ping", timeouts::REPLY).into(),
-            false => error.into(),
+        if self.timed_out.load(Ordering::Acquire) {
+            Timeout("HTTP/2 ping", timeouts::REPLY).into()
+        } else {
+            error.into()
         }
     }
 }

@@ -87,32 +87,36 @@ impl fmt::Display for NoCredentials {
 
 impl ClientOptions {
     /// Selects the available credentials with the highest precedence, and their server.
-    pub fn context(&self, there: &CredentialSources) -> Result<KubeContext, NoCredentials> {
-        let exists = |path: &Path| there.files.iter().any(|file| file == path);
-        let to = |path: &Path, server| {
-            let credentials = Credentials::File(path.to_owned());
-            Ok(KubeContext { credentials, server })
-        };
-        let said = self.address.clone().map_or(Server::AsTheySay, Server::At);
-        let home = there.home.as_deref();
+    pub fn context(&self, sources: &CredentialSources) -> Result<KubeContext, NoCredentials> {
+        let exists = |path: &Path| sources.files.iter().any(|file| file == path);
+        let server = self.address.clone().map_or(Server::AsTheySay, Server::At);
 
-        let named = self.kubeconfig.as_deref();
-        let own = named.filter(|path| *path != Path::new(ADMIN) && Some(*path) != home);
-        if let Some(path) = own.filter(|path| exists(path)) {
-            return to(path, said);
+        let admin = Path::new(ADMIN);
+        let home = sources.home.as_deref();
+        let custom =
+            self.kubeconfig.as_deref().filter(|path| *path != admin && Some(*path) != home);
+
+        if let Some(path) = custom
+            && exists(path)
+        {
+            return Ok(KubeContext::from_file(path, server));
         }
-        if exists(Path::new(ADMIN)) {
-            return to(Path::new(ADMIN), self.own_server().unwrap_or(said));
+        if exists(admin) {
+            return Ok(KubeContext::from_file(admin, self.own_server().unwrap_or(server)));
         }
-        if let Some(path) = home.filter(|path| exists(path)) {
-            return to(path, said);
+        if let Some(path) = home
+            && exists(path)
+        {
+            return Ok(KubeContext::from_file(path, server));
         }
-        if there.in_cluster {
-            return Ok(KubeContext { credentials: Credentials::ServiceAccount, server: said });
+        if sources.in_cluster {
+            return Ok(KubeContext { credentials: Credentials::ServiceAccount, server });
         }
-        let files = [own, Some(Path::new(ADMIN)), home].into_iter().flatten();
-        let files = files.map(|path| path.display().to_string());
-        Err(NoCredentials(files.chain(["a service account".to_owned()]).collect()))
+
+        let files = [custom, Some(admin), home].into_iter().flatten();
+        let mut tried: Vec<_> = files.map(|path| path.display().to_string()).collect();
+        tried.push("a service account".to_owned());
+        Err(NoCredentials(tried))
     }
 
     /// The local API server, on a control-plane node without `kubernetes_addr`.
@@ -124,6 +128,10 @@ impl ClientOptions {
 }
 
 impl KubeContext {
+    fn from_file(path: &Path, server: Server) -> Self {
+        Self { credentials: Credentials::File(path.to_owned()), server }
+    }
+
     /// Replaces `admin.conf` with `super-admin.conf`; `None` for other credentials.
     pub(super) fn with_super_admin(self) -> Option<Self> {
         let is_admin = self.credentials == Credentials::File(ADMIN.into());

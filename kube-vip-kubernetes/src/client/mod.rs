@@ -35,7 +35,7 @@ pub(crate) use response_limit::ResponseTooLarge;
 type Response = http::Response<Box<kube::client::DynBody>>;
 
 fn is_watch(uri: &http::Uri) -> bool {
-    uri.query().unwrap_or_default().split('&').any(|it| it == "watch=true")
+    uri.query().unwrap_or_default().split('&').any(|parameter| parameter == "watch=true")
 }
 
 #[deprecated = "renamed to `ClientOptions`"]

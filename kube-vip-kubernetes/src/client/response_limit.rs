@@ -11,7 +11,7 @@ use tower::{BoxError, Layer, Service};
 /// A page of typical objects is about 1 MB.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-type Answer = Response<Box<DynBody>>;
+type BoxedResponse = Response<Box<DynBody>>;
 
 #[derive(Debug, thiserror::Error)]
 #[error("response larger than 64 MiB; retrying with a smaller page size")]
@@ -39,33 +39,36 @@ pub(super) struct ResponseLimit<S>(S);
 
 impl<S> Service<Request<Body>> for ResponseLimit<S>
 where
-    S: Service<Request<Body>, Response = Answer, Error = BoxError>,
+    S: Service<Request<Body>, Response = BoxedResponse, Error = BoxError>,
     S::Future: Send + 'static,
 {
-    type Response = Answer;
+    type Response = BoxedResponse;
     type Error = BoxError;
-    type Future = Pin<Box<dyn Future<Output = Result<Answer, BoxError>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = Result<BoxedResponse, BoxError>> + Send>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         self.0.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let watches = super::is_watch(request.uri());
-        let answer = self.0.call(request);
+        let is_watch = super::is_watch(request.uri());
+        let response = self.0.call(request);
         Box::pin(async move {
-            let answer = answer.await?;
-            Ok(if watches { answer } else { answer.map(|body| bounded(body, MAX_RESPONSE_BYTES)) })
+            let response = response.await?;
+            Ok(if is_watch {
+                response
+            } else {
+                response.map(|body| bounded(body, MAX_RESPONSE_BYTES))
+            })
         })
     }
 }
 
 fn bounded(body: Box<DynBody>, max_bytes: usize) -> Box<DynBody> {
-    let say = |error: BoxError| match error.is::<LengthLimitError>() {
-        true => ResponseTooLarge.into(),
-        false => error,
-    };
-    Box::new(Limited::new(body, max_bytes).map_err(say))
+    let limited = Limited::new(body, max_bytes).map_err(|error: BoxError| {
+        if error.is::<LengthLimitError>() { ResponseTooLarge.into() } else { error }
+    });
+    Box::new(limited)
 }
 
 #[cfg(test)]

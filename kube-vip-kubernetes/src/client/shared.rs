@@ -18,10 +18,13 @@ pub(super) struct SharedSlot(Mutex<Option<(Identity, Weak<Slot>)>>);
 /// The settings that a TLS handshake depends on. Tokens are sent with each request.
 #[derive(PartialEq)]
 struct Identity {
-    urls: (Uri, Option<Uri>),
-    server: (Option<String>, Option<Vec<Vec<u8>>>),
-    /// Inline, or the content of its file.
-    certificate: (Option<String>, Option<Vec<u8>>),
+    cluster_url: Uri,
+    proxy_url: Option<Uri>,
+    server_name: Option<String>,
+    root_certificates: Option<Vec<Vec<u8>>>,
+    inline_certificate: Option<String>,
+    /// The content of the client certificate's file.
+    certificate_file: Option<Vec<u8>>,
 }
 
 impl SharedSlot {
@@ -29,18 +32,23 @@ impl SharedSlot {
         let user = &config.auth_info;
         let file = user.client_certificate.as_ref().and_then(|path| fs::read(path).ok());
         let identity = Identity {
-            urls: (config.cluster_url.clone(), config.proxy_url.clone()),
-            server: (config.tls_server_name.clone(), config.root_cert.clone()),
-            certificate: (user.client_certificate_data.clone(), file),
+            cluster_url: config.cluster_url.clone(),
+            proxy_url: config.proxy_url.clone(),
+            server_name: config.tls_server_name.clone(),
+            root_certificates: config.root_cert.clone(),
+            inline_certificate: user.client_certificate_data.clone(),
+            certificate_file: file,
         };
+
         let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let slot = newest
-            .take()
-            .filter(|(known, slot)| {
-                *known == identity && slot.strong_count() < MAX_CLIENTS as usize
-            })
-            .and_then(|(_, slot)| slot.upgrade())
-            .unwrap_or_default();
+        let slot = match newest.take() {
+            Some((known, slot))
+                if known == identity && slot.strong_count() < MAX_CLIENTS as usize =>
+            {
+                slot.upgrade().unwrap_or_default()
+            }
+            _ => Arc::default(),
+        };
         *newest = Some((identity, Arc::downgrade(&slot)));
         slot
     }

@@ -47,7 +47,8 @@ pub(super) fn limit_idle(body: Box<DynBody>, limit: Duration) -> Box<DynBody> {
 /// Ends a watch that delivers nothing for [`HTTP1_WATCH`]. The watcher resumes it on another connection.
 pub(super) fn end_when_idle(body: Box<DynBody>) -> Box<DynBody> {
     let frames = unfold(body, |mut body| async move {
-        Some((timeout(HTTP1_WATCH, body.frame()).await.ok()??, body))
+        let frame = timeout(HTTP1_WATCH, body.frame()).await.ok()??;
+        Some((frame, body))
     });
     Box::new(StreamBody::new(Box::pin(frames)))
 }
@@ -56,8 +57,12 @@ pub(super) fn end_when_idle(body: Box<DynBody>) -> Box<DynBody> {
 pub(super) fn shorten_watch(request: &mut Request<Body>) -> Result<(), BoxError> {
     let uri = request.uri();
     let parameters = uri.query().unwrap_or_default().split('&');
-    let others: Vec<_> = parameters.filter(|it| !it.starts_with("timeoutSeconds=")).collect();
-    let (path, query, seconds) = (uri.path(), others.join("&"), HTTP1_WATCH.as_secs());
+    let others: Vec<_> =
+        parameters.filter(|parameter| !parameter.starts_with("timeoutSeconds=")).collect();
+
+    let path = uri.path();
+    let query = others.join("&");
+    let seconds = HTTP1_WATCH.as_secs();
     *request.uri_mut() = Uri::try_from(format!("{path}?{query}&timeoutSeconds={seconds}"))?;
     Ok(())
 }

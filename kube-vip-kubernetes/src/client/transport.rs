@@ -37,6 +37,7 @@ pub(super) fn builder(mut config: Config, slot: Arc<Slot>) -> kube::Result<Clien
         slot,
         http1: Mutex::default(),
     });
+
     let service = service_fn(move |request| Arc::clone(&transport).send(request));
     Ok(ClientBuilder::new(BoxService::new(service), namespace))
 }
@@ -81,12 +82,14 @@ enum Protocol {
 impl Transport {
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response, BoxError> {
         let channel = with_timeout(timeouts::REQUEST, "connecting", self.channel()).await??;
+
         let mut pending = Pending { channel: &channel, since: Some(Instant::now()) };
         let response = match &channel.protocol {
             Protocol::Http2(connection) => self.send_http2(connection, request).await?,
             Protocol::Http1(client) => send_http1(client, request).await?,
         };
         pending.since = None;
+
         // A new connection may reach another server, or present a renewed certificate.
         if response.status().is_server_error() || response.status() == StatusCode::UNAUTHORIZED {
             channel.retired.store(true, Ordering::Relaxed);
@@ -104,17 +107,20 @@ impl Transport {
     }
 
     async fn reuse_or_connect(&self) -> Result<Arc<Channel>, BoxError> {
-        let (began, mut http1) = (Instant::now(), self.http1.lock().await);
+        let began = Instant::now();
+        let mut http1 = self.http1.lock().await;
         if let Some(channel) = http1.take()
             && channel.is_usable().await
         {
             return Ok(Arc::clone(http1.insert(channel)));
         }
+
         let is_direct = self.config.proxy_url.is_none()
             && self.config.cluster_url.scheme() == Some(&Scheme::HTTPS);
         if is_direct && let Some(channel) = self.http2_channel(began).await? {
             return Ok(channel);
         }
+
         let client = Client::try_from(self.config.clone())?;
         Ok(Arc::clone(http1.insert(Channel::new(Protocol::Http1(client)))))
     }
@@ -131,6 +137,7 @@ impl Transport {
                 return result.clone();
             }
         }
+
         *last = None;
         let result = match self.connector.connect().await {
             Ok(connection) => Ok(connection.map(Protocol::Http2).map(Channel::new)),
@@ -167,9 +174,12 @@ async fn send_http1(client: &Client, mut request: Request<Body>) -> Result<Respo
             with_timeout(timeouts::HTTP1_WATCH_IDLE, "request", client.send(request)).await??;
         return Ok(response.map(|body| end_when_idle(boxed(body))));
     }
-    let limit = match is_watch(request.uri()) {
-        true => shorten_watch(&mut request).map(|()| timeouts::HTTP1_WATCH_IDLE)?,
-        false => timeouts::HTTP1_REQUEST,
+
+    let limit = if is_watch(request.uri()) {
+        shorten_watch(&mut request)?;
+        timeouts::HTTP1_WATCH_IDLE
+    } else {
+        timeouts::HTTP1_REQUEST
     };
     let response = with_timeout(limit, "request", client.send(request)).await??;
     Ok(response.map(|body| limit_idle(boxed(body), limit)))
@@ -185,8 +195,10 @@ impl Channel {
     }
 
     async fn is_usable(&self) -> bool {
+        if self.retired.load(Ordering::Relaxed) {
+            return false;
+        }
         match &self.protocol {
-            _ if self.retired.load(Ordering::Relaxed) => false,
             Protocol::Http2(connection) => connection.is_open().await,
             Protocol::Http1(_) => true,
         }

@@ -117,15 +117,19 @@ impl Candidate {
         match event {
             Event::Wake => {}
             Event::Fit(fit) if fit == self.fit => {}
-            Event::Fit(fit) => (self.fit, self.next) = (fit, now),
+            Event::Fit(fit) => {
+                self.fit = fit;
+                self.next = now;
+            }
             Event::Answered(answer) => {
                 if let Some(sent) = self.pending.take() {
                     self.on_response(sent, answer, now);
                 }
             }
         }
+
         let mut actions = Vec::new();
-        let term = self.owned_until(now).map(|until| self.term(until));
+        let term = self.owned_until(now).map(|until| self.extend_term(until));
         if term != self.offered {
             match term {
                 Some(term) => actions.push(Action::Offer(term)),
@@ -133,8 +137,9 @@ impl Candidate {
             }
             self.offered = term;
         }
+
         if self.pending.is_none() && now >= self.next {
-            match self.request(now) {
+            match self.next_request(now) {
                 Some(request) => {
                     self.pending = Some(now);
                     actions.push(Action::Ask(request));
@@ -160,7 +165,9 @@ impl Candidate {
     pub fn standing(&self, now: Duration) -> Standing {
         match self.offered.filter(|term| term.until > now) {
             Some(Term { epoch, .. }) => Standing::Owner { epoch },
-            None => Standing::Follower { holder: self.first.as_ref().map(|it| it.name.clone()) },
+            None => {
+                Standing::Follower { holder: self.first.as_ref().map(|first| first.name.clone()) }
+            }
         }
     }
 
@@ -176,13 +183,13 @@ impl Candidate {
 
     /// The ownership deadline, if this host is the owner. Its key stays the oldest while its lease lasts.
     fn owned_until(&self, now: Duration) -> Option<Duration> {
-        let owns = self.fit && self.is_first() && now >= self.free;
-        let until = self.session.filter(|session| owns && !session.leaving)?.until;
-        (until > now).then_some(until)
+        let session = self.session?;
+        let owns = self.fit && self.is_first() && now >= self.free && !session.leaving;
+        (owns && session.until > now).then_some(session.until)
     }
 
     /// Extends the current term or starts a new epoch. The same key may own again after an etcd outage.
-    fn term(&mut self, until: Duration) -> Term {
+    fn extend_term(&mut self, until: Duration) -> Term {
         if self.offered.is_none() {
             let entered = self.session.and_then(|session| session.entered);
             self.epoch = entered.unwrap_or_default().max(self.epoch + 1);
@@ -190,10 +197,11 @@ impl Candidate {
         Term { epoch: self.epoch, until }
     }
 
-    fn request(&mut self, now: Duration) -> Option<Request> {
+    fn next_request(&mut self, now: Duration) -> Option<Request> {
         let Some(session) = &mut self.session else {
             return self.fit.then(|| Request::Grant(self.next_lease_id()));
         };
+
         session.leaving |= !self.fit;
         let lease = session.lease;
         Some(match session {
@@ -220,11 +228,13 @@ impl Candidate {
         let entered = self.session.and_then(|session| session.entered);
         // By default, send the next request immediately.
         self.next = now;
+
         match answer {
             Answer::Alive(length) => {
                 // Counting from the send time is safe, because etcd counts from receipt.
                 let until = sent + Timing::usable(length);
-                let (lease, renew) = (self.last_lease_id(), sent + length / 3);
+                let lease = self.last_lease_id();
+                let renew = sent + length / 3;
                 self.session = Some(Session { lease, leaving: false, until, renew, entered });
             }
             Answer::Gone => self.session = None,
@@ -249,6 +259,7 @@ impl Candidate {
         let before = std::mem::replace(&mut self.first, first);
         let own = self.session.and_then(|session| session.entered);
         let lowest = self.first.as_ref().map(|first| first.revision);
+
         if let Some(own) = own
             && lowest.is_none_or(|lowest| lowest > own)
             && let Some(session) = &mut self.session
@@ -256,6 +267,7 @@ impl Candidate {
             // Our key was deleted externally.
             session.entered = None;
         }
+
         let unfenced = before.is_some_and(|before| !before.fenced && before.name != self.name);
         if self.is_first() && unfenced {
             self.free = now + self.timing.lease;

@@ -77,16 +77,18 @@ impl Protocol for EtcdProtocol {
 
     fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
         let client = self.clients.get(self.current)?.clone();
-        let (prefix, length) = (self.prefix.clone(), self.timing.request());
+        let prefix = self.prefix.clone();
+        let limit = self.timing.request();
         let (path, body) = prefix.encode(request, self.timing.lease);
+
         Some(Box::pin(async move {
             let http = gateway::http(path, &body).map_err(|error| error.to_string())?;
-            match timeout(length, client.request(http)).await {
+            match timeout(limit, client.request(http)).await {
                 Ok(Ok(body)) => prefix
                     .parse_response(request, &body)
                     .ok_or_else(|| format!("invalid response: {body}")),
                 Ok(Err(error)) => gateway::refusal(&error).ok_or_else(|| error.to_string()),
-                Err(_) => Err(format!("request timed out after {length:?}")),
+                Err(_) => Err(format!("request timed out after {limit:?}")),
             }
         }))
     }
@@ -100,6 +102,7 @@ impl Protocol for EtcdProtocol {
                 (Answer::Lost, Some(error))
             }
         };
+
         self.last_error.note(
             error,
             |error| warn!(%error, "etcd request failed"),

@@ -38,40 +38,48 @@ impl KeyPrefix {
 
     /// Path and body of a request.
     pub(super) fn encode(&self, request: Request, length: Duration) -> (&'static str, Value) {
-        let bytes = |text: String| json!(ByteString(text.into_bytes()));
-        let own = |number| self.lease(&self.name, number);
-        let id = |number| own(number).to_string();
         match request {
             Request::Grant(lease) => {
                 let seconds = length.as_secs().to_string();
-                ("/v3/lease/grant", json!({ "ID": id(lease), "TTL": seconds }))
+                ("/v3/lease/grant", json!({ "ID": self.own_id(lease), "TTL": seconds }))
             }
-            Request::Renew(lease) => ("/v3/lease/keepalive", json!({ "ID": id(lease) })),
-            Request::Leave(lease) => ("/v3/lease/revoke", json!({ "ID": id(lease) })),
-            Request::Enter(lease) => {
-                let key = bytes(format!("{}{:x}", self.prefix(), own(lease)));
-                let compare = json!({
-                    "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0",
-                });
-                let value = bytes(self.name.clone());
-                let put = json!({ "key": key, "value": value, "lease": id(lease) });
-                let body = json!({
-                    "compare": [compare],
-                    "success": [{ "request_put": put }],
-                    "failure": [{ "request_range": { "key": key } }],
-                });
-                ("/v3/kv/txn", body)
-            }
-            Request::Look => {
-                // `0` follows `/` in ASCII, so this range covers the prefix.
-                let (first, end) = (bytes(self.prefix()), bytes(format!("{}0", self.election)));
-                let order = json!({
-                    "key": first, "range_end": end, "limit": "1",
-                    "sort_target": "CREATE", "sort_order": "ASCEND",
-                });
-                ("/v3/kv/range", order)
-            }
+            Request::Renew(lease) => ("/v3/lease/keepalive", json!({ "ID": self.own_id(lease) })),
+            Request::Leave(lease) => ("/v3/lease/revoke", json!({ "ID": self.own_id(lease) })),
+            Request::Enter(lease) => ("/v3/kv/txn", self.create_key_body(lease)),
+            Request::Look => ("/v3/kv/range", self.oldest_key_body()),
         }
+    }
+
+    /// The ID of one of this host's leases, as the gateway expects it.
+    fn own_id(&self, number: u64) -> String {
+        self.lease(&self.name, number).to_string()
+    }
+
+    /// A transaction that creates this host's key, or reads it if it exists.
+    fn create_key_body(&self, lease: u64) -> Value {
+        let key = to_base64(format!("{}{:x}", self.prefix(), self.lease(&self.name, lease)));
+        let value = to_base64(self.name.clone());
+
+        let compare = json!({
+            "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0",
+        });
+        let put = json!({ "key": key, "value": value, "lease": self.own_id(lease) });
+        json!({
+            "compare": [compare],
+            "success": [{ "request_put": put }],
+            "failure": [{ "request_range": { "key": key } }],
+        })
+    }
+
+    /// A range request for the oldest key of the election.
+    fn oldest_key_body(&self) -> Value {
+        // `0` follows `/` in ASCII, so this range covers the prefix.
+        let first = to_base64(self.prefix());
+        let end = to_base64(format!("{}0", self.election));
+        json!({
+            "key": first, "range_end": end, "limit": "1",
+            "sort_target": "CREATE", "sort_order": "ASCEND",
+        })
     }
 
     /// Parses a response; `None` if it is malformed.
@@ -80,11 +88,12 @@ impl KeyPrefix {
             Request::Grant(_) => parse_lease_response(body),
             Request::Renew(_) => parse_lease_response(body.get("result")?),
             Request::Leave(_) => Answer::Gone,
+            Request::Enter(_) if body["succeeded"] == true => {
+                Answer::Entered(number(&body["header"], "revision"))
+            }
             Request::Enter(_) => {
-                let made = number(&body["header"], "revision");
-                let found = body.pointer("/responses/0/response_range/kvs/0");
-                let before = found.map(|entry| number(entry, "create_revision"));
-                Answer::Entered(if body["succeeded"] == true { made } else { before? })
+                let existing = body.pointer("/responses/0/response_range/kvs/0")?;
+                Answer::Entered(number(existing, "create_revision"))
             }
             Request::Look => Answer::First(match body.pointer("/kvs/0") {
                 Some(entry) => Some(self.entry(entry)?),
@@ -94,12 +103,9 @@ impl KeyPrefix {
     }
 
     fn entry(&self, entry: &Value) -> Option<Entry> {
-        let text = |key: &str| {
-            let bytes: ByteString = serde_json::from_value(entry.get(key)?.clone()).ok()?;
-            Some(String::from_utf8_lossy(&bytes.0).into_owned())
-        };
-        let name = text("value")?;
-        let key = text("key")?;
+        let name = from_base64(entry.get("value")?)?;
+        let key = from_base64(entry.get("key")?)?;
+
         let lease = key.strip_prefix(&self.prefix())?;
         let lease = u64::from_str_radix(lease, 16).ok();
         let fenced = lease.is_some_and(|lease| lease == self.lease(&name, lease));
@@ -119,6 +125,15 @@ fn parse_lease_response(body: &Value) -> Answer {
         0 => Answer::Gone,
         seconds => Answer::Alive(Duration::from_secs(seconds)),
     }
+}
+
+fn to_base64(text: String) -> Value {
+    json!(ByteString(text.into_bytes()))
+}
+
+fn from_base64(value: &Value) -> Option<String> {
+    let ByteString(bytes) = serde_json::from_value(value.clone()).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// The gateway encodes 64-bit integers as strings.

@@ -109,8 +109,12 @@ impl Events {
     pub fn start(server: Access, node: &str) -> Self {
         let shared =
             Arc::new(SharedQueue { queue: Mutex::new(Queue::new()), notify: Notify::new() });
-        let (server, node) = (LazyClient::new(server), node.to_owned());
-        let writer = Writer { server, node, series: HashMap::new(), denied: HashMap::new() };
+        let writer = Writer {
+            server: LazyClient::new(server),
+            node: node.to_owned(),
+            series: HashMap::new(),
+            denied: HashMap::new(),
+        };
         let task = tokio::spawn(writer.run(Arc::clone(&shared)));
         Self { sender: Sender(shared), task }
     }
@@ -165,19 +169,26 @@ impl Writer {
                     continue;
                 }
             };
+
             let denied = self.denied.get(event.namespace());
             if denied.is_some_and(|at| at.elapsed() < DENIED_BACKOFF) {
                 continue;
             }
-            let deadline = Instant::now() + RETRY_TIMEOUT;
-            while let Err(error) = self.write(&event).await {
-                self.server.renew();
-                if self.is_refused(&event, &error) || Instant::now() >= deadline {
-                    break;
-                }
-                debug!(%error, "failed to write an event; retrying");
-                sleep(RETRY_INTERVAL).await;
+            self.write_with_retries(&event).await;
+        }
+    }
+
+    async fn write_with_retries(&mut self, event: &Event) {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        while let Err(error) = self.write(event).await {
+            self.server.renew();
+            self.note_denial(event, &error);
+            if is_permanent(&error) || Instant::now() >= deadline {
+                break;
             }
+
+            debug!(%error, "failed to write an event; retrying");
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -185,17 +196,20 @@ impl Writer {
         let api: Api<Object> = Api::namespaced(self.server.client().await?, event.namespace());
         let now = Timestamp::now();
         self.series.retain(|_, known| now.duration_since(known.seen) < SERIES_WINDOW);
+
         if let Some(known) = self.series.get_mut(event) {
             known.seen = now;
             if known.count >= SERIES_BURST && now.duration_since(known.written) < SERIES_INTERVAL {
                 known.count += 1;
                 return Ok(());
             }
+
             let series = EventSeries { count: known.count + 1, last_observed_time: MicroTime(now) };
             let patch = Patch::Merge(json!({ "series": series }));
             match api.patch(&known.name, &PatchParams::default(), &patch).await {
                 Ok(_) => {
-                    (known.count, known.written) = (series.count, now);
+                    known.count = series.count;
+                    known.written = now;
                     return Ok(());
                 }
                 // The API server forgets events after a while.
@@ -203,9 +217,11 @@ impl Writer {
                 Err(error) => return Err(error),
             }
         }
+
         let object = object(&self.node, event, now);
         let name = object.metadata.name.clone().unwrap_or_default();
         api.create(&PostParams::default(), &object).await?;
+
         if self.denied.remove(event.namespace()).is_some() {
             info!("resumed writing events");
         }
@@ -221,9 +237,9 @@ impl Writer {
         self.series.insert(event.clone(), Series { name, count: 1, written: now, seen: now });
     }
 
-    /// Whether the error is permanent. Records RBAC denials.
-    fn is_refused(&mut self, event: &Event, error: &kube::Error) -> bool {
-        let kube::Error::Api(status) = error else { return false };
+    /// Records and logs `error` if it is an RBAC denial.
+    fn note_denial(&mut self, event: &Event, error: &kube::Error) {
+        let kube::Error::Api(status) = error else { return };
         if status.code == 403 {
             if self.denied.is_empty() {
                 warn!(
@@ -235,8 +251,13 @@ impl Writer {
             }
             self.denied.insert(event.namespace().to_owned(), Instant::now());
         }
-        (400..500).contains(&status.code) && status.code != 429
     }
+}
+
+/// Whether the API server would refuse a retry too.
+fn is_permanent(error: &kube::Error) -> bool {
+    let kube::Error::Api(status) = error else { return false };
+    (400..500).contains(&status.code) && status.code != 429
 }
 
 impl Event {
@@ -282,6 +303,7 @@ fn object(node: &str, event: &Event, now: Timestamp) -> Object {
         Subject::Node => None,
         Subject::Service { name, .. } => Some(name.namespace.to_string()),
     };
+
     Object {
         metadata: ObjectMeta {
             name: Some(format!("{name}.{:x}", now.as_nanosecond())),

@@ -41,9 +41,13 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn new() -> Self {
-        let (waiting, held) = (BTreeMap::new(), HashMap::new());
-        let limiter = RateLimiter::new(RATE);
-        Self { waiting, last: String::new(), limiter, held, ended: false }
+        Self {
+            waiting: BTreeMap::new(),
+            last: String::new(),
+            limiter: RateLimiter::new(RATE),
+            held: HashMap::new(),
+            ended: false,
+        }
     }
 
     /// Closes the queue, and releases rate-limited events.
@@ -58,10 +62,12 @@ impl Queue {
             *held = event;
             return true;
         }
+
         let waiting = self.waiting.get(event.namespace()).map_or(0, VecDeque::len);
         if waiting >= MAX_QUEUED {
             return false;
         }
+
         let at = self.limiter.take(&kind, now);
         if at > now {
             self.held.insert(kind, (at, event));
@@ -80,10 +86,14 @@ impl Queue {
         let ended = self.ended;
         let due = self.held.extract_if(|_, (at, _)| ended || *at <= now);
         let due: Vec<Event> = due.map(|(_, (_, event))| event).collect();
-        due.into_iter().for_each(|event| self.add(event));
+        for event in due {
+            self.add(event);
+        }
+
         let after = (Bound::Excluded(self.last.as_str()), Bound::Unbounded);
         let next = self.waiting.range::<str, _>(after).next().or(self.waiting.iter().next());
         self.last = next.map(|(namespace, _)| namespace.clone()).unwrap_or_default();
+
         let event = self.waiting.get_mut(&self.last).and_then(VecDeque::pop_front);
         self.waiting.retain(|_, waiting| !waiting.is_empty());
         match event {
