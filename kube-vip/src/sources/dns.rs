@@ -257,17 +257,17 @@ mod tests {
             mode: DnsMode::First,
             names: Arc::new(names),
             slots: Arc::new(Semaphore::new(MAX_LOOKUPS)),
-            own_slots: HashMap::new(),
+            namespace_slots: HashMap::new(),
             tasks: BTreeMap::new(),
         };
         let who = [Some("many".into()), Some("few".into()), None];
         let many = (0..1000).map(|it| (format!("127.1.{}.{}", it / 250, it % 250), who[0].clone()));
         let few = [("localhost".to_owned(), who[1].clone()), ("127.0.0.1".to_owned(), None)];
         resolvers.sync_tasks(&many.chain(few).collect());
-        let free = |who| resolvers.own_slots[who].available_permits();
+        let free = |who| resolvers.namespace_slots[who].available_permits();
         assert_eq!(who.each_ref().map(free), [MAX_LOOKUPS_PER_NAMESPACE; 3]);
         // Occupy all lookup slots of the first namespace.
-        let taken = Arc::clone(&resolvers.own_slots[&who[0]]);
+        let taken = Arc::clone(&resolvers.namespace_slots[&who[0]]);
         let _taken = taken.acquire_many(MAX_LOOKUPS_PER_NAMESPACE as u32).await.unwrap();
         let mut known = resolvers.names.subscribe();
         let found = |names: &Names| {
