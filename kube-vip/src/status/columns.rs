@@ -13,6 +13,7 @@ const MAX_ROWS: usize = 200;
 pub(super) const SUMMARY_ROWS: usize = 40;
 
 /// ANSI colour codes.
+const BOLD: u8 = 1;
 const RED: u8 = 31;
 const GREEN: u8 = 32;
 
@@ -58,7 +59,7 @@ pub(crate) fn not_ready(text: &str) -> Cell {
 }
 
 pub(crate) fn optional(value: Option<impl ToString>) -> Cell {
-    Cell::plain(value.map_or_else(|| "-".to_owned(), |it| it.to_string()))
+    Cell::plain(value.map_or_else(|| "-".to_owned(), |value| value.to_string()))
 }
 
 pub(crate) fn duration(seconds: u64) -> String {
@@ -112,48 +113,80 @@ impl Table {
         if self.rows.is_empty() {
             return;
         }
+
         let summary = (!style.wide && self.rows.len() > MAX_ROWS).then(|| self.summarise());
-        let bold = |name: &String| Cell { text: name.clone(), colour: Some(1), right: false };
-        let mut heading: Vec<Cell> = self.columns.iter().map(bold).collect();
-        for (column, cell) in heading.iter_mut().enumerate() {
-            cell.right = self.rows.iter().any(|row| row.get(column).is_some_and(|cell| cell.right));
-        }
-        self.rows.insert(0, heading);
-        let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|row| row.get(column));
-            cells.map(|cell| cell.text.chars().count()).max().unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..self.columns.len()).map(width).collect();
+        self.rows.insert(0, self.heading());
+
+        let widths: Vec<usize> = (0..self.columns.len()).map(|column| self.width(column)).collect();
         for row in &self.rows {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
                 let gap = " ".repeat(width - cell.text.chars().count());
                 let text = cell.paint(style);
-                let (before, after) =
-                    if cell.right { (gap, String::new()) } else { (String::new(), gap) };
-                let _ = write!(line, "{before}{text}{after}  ");
+                if cell.right {
+                    let _ = write!(line, "{gap}{text}  ");
+                } else {
+                    let _ = write!(line, "{text}{gap}  ");
+                }
             }
             let _ = writeln!(out, "{}", line.trim_end());
         }
+
         out.extend(summary);
         out.push('\n');
     }
 
+    /// Returns the column names, each aligned like its column.
+    fn heading(&self) -> Vec<Cell> {
+        let mut heading = Vec::new();
+        for (column, name) in self.columns.iter().enumerate() {
+            let right = self.cells(column).any(|cell| cell.right);
+            heading.push(Cell { text: name.clone(), colour: Some(BOLD), right });
+        }
+        heading
+    }
+
+    fn width(&self, column: usize) -> usize {
+        self.cells(column).map(|cell| cell.text.chars().count()).max().unwrap_or(0)
+    }
+
+    fn cells(&self, column: usize) -> impl Iterator<Item = &Cell> {
+        self.rows.iter().filter_map(move |row| row.get(column))
+    }
+
     /// Keeps a few rows, first some with each kind of problem, and returns a line about the rest.
     fn summarise(&mut self) -> String {
-        let has_problem = |row: &[Cell]| row.iter().any(|cell| cell.colour == Some(RED));
-        let (mut counts, mut problems, mut heading) = (BTreeMap::new(), Vec::new(), 0);
+        let kept = self.summary_rows();
+        for (index, row) in std::mem::take(&mut self.rows).into_iter().enumerate() {
+            if kept.contains(&index) {
+                self.rows.push(row);
+            } else {
+                self.omitted += RowCount { all: 1, problems: usize::from(has_problem(&row)) };
+            }
+        }
+
+        let RowCount { all, problems } = self.omitted;
+        format!("{all} more rows, {problems} with a problem; -o json lists all\n")
+    }
+
+    /// Returns the indices of the rows that a summary shows.
+    fn summary_rows(&self) -> BTreeSet<usize> {
+        let mut counts_by_kind = BTreeMap::new();
+        let mut problems = Vec::new();
+        let mut entry_start = 0;
         for (index, row) in self.rows.iter().enumerate() {
             // A row that starts with a blank continues the one above.
             if row.first().is_some_and(|cell| !cell.text.is_empty()) {
-                heading = index;
+                entry_start = index;
             }
             if has_problem(row) {
-                let count = counts.entry(problem_kind(row)).or_insert(0_usize);
+                let count = counts_by_kind.entry(problem_kind(row)).or_insert(0_usize);
                 *count += 1;
-                problems.push((*count, [heading, index]));
+                problems.push((*count, [entry_start, index]));
             }
         }
+
+        // The first problem of every kind precedes the second of any.
         problems.sort_unstable();
         let mut kept = BTreeSet::new();
         for (_, rows) in problems {
@@ -161,16 +194,18 @@ impl Table {
                 kept.extend(rows);
             }
         }
-        let others = (0..).filter(|index| !kept.contains(index));
-        kept.extend(Vec::from_iter(others.take(SUMMARY_ROWS.saturating_sub(kept.len()))));
-        let (shown, hidden): (Vec<_>, Vec<_>) =
-            self.rows.drain(..).enumerate().partition(|(index, _)| kept.contains(index));
-        self.rows = shown.into_iter().map(|(_, row)| row).collect();
-        let problems = hidden.iter().filter(|(_, row)| has_problem(row)).count();
-        self.omitted += RowCount { all: hidden.len(), problems };
-        let RowCount { all, problems } = self.omitted;
-        format!("{all} more rows, {problems} with a problem; -o json lists all\n")
+
+        let mut next = 0;
+        while kept.len() < SUMMARY_ROWS {
+            kept.insert(next);
+            next += 1;
+        }
+        kept
     }
+}
+
+fn has_problem(row: &[Cell]) -> bool {
+    row.iter().any(|cell| cell.colour == Some(RED))
 }
 
 /// A row's problems, without the words that are numbers or addresses.

@@ -30,18 +30,25 @@ impl Connections {
         while self.tasks.try_join_next().is_some() {}
         self.open.retain(|(_, task)| !task.is_finished());
         if self.open.len() >= self.capacity {
-            // Busy connections are evicted last.
-            let longest = (0..self.open.len()).min_by_key(|place| {
-                let since = self.open[*place].0.since();
-                (since.is_none(), since)
-            });
-            if let Some(place) = longest {
-                self.open.remove(place).1.abort();
-            }
+            self.close_longest_idle();
         }
+
         let idle = IdleSince(Arc::new(Mutex::new(Some(Instant::now()))));
         let task = self.tasks.spawn(serve(idle.clone()));
         self.open.push((idle, task));
+    }
+
+    /// Busy connections are closed last.
+    fn close_longest_idle(&mut self) {
+        let longest = self.open.iter().enumerate().min_by_key(|(_, (idle, _))| {
+            let since = idle.since();
+            (since.is_none(), since)
+        });
+
+        if let Some((index, _)) = longest {
+            let (_, task) = self.open.remove(index);
+            task.abort();
+        }
     }
 }
 

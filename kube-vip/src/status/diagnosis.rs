@@ -42,12 +42,9 @@ pub(crate) fn diagnose(status: &Status) -> Vec<Condition> {
     }
     for frontend in &status.frontends {
         found.extend(unhealthy(frontend));
-        found.extend(
-            frontend
-                .backends
-                .iter()
-                .filter_map(|backend| backend.connections.probed.as_deref().cloned()),
-        );
+        for backend in &frontend.backends {
+            found.extend(backend.connections.probed.as_deref().cloned());
+        }
     }
     found.extend(status.services.iter().flat_map(service));
     found.extend(status.proxies.iter().flat_map(|each| proxy(status, each)));
@@ -235,7 +232,9 @@ pub(crate) fn no_owner(status: &Status, vip: &VipStatus) -> Option<Condition> {
 
 pub(crate) fn routers(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
-    for router in status.routing.iter().flat_map(|routing| &routing.routers) {
+    let Some(routing) = &status.routing else { return found };
+
+    for router in &routing.routers {
         let name = &router.name;
         if router.state != SessionState::Established {
             let problem = router.problem().unwrap_or_else(|| router.state.name());

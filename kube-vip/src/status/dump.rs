@@ -14,42 +14,40 @@ const LINE: &str =
 
 /// Renders the dump. `manager` is `None` outside Kubernetes.
 pub fn dump(status: &Status, manager: Option<&Manager>) -> String {
-    let mut now = String::new();
-    // Writing to a `String` cannot fail.
-    let _ = SystemTime.format_time(&mut Writer::new(&mut now));
-    let mut dump = Dump(format!("\n{LINE}{:>46}\n{LINE}", "KUBE-VIP CONFIGURATION DUMP"));
-    dump.line("Timestamp", now);
-    dump.line("Node Name", &status.host);
-    dump.line("Process ID", status.pid);
-    dump.0 += LINE;
     let plane = manager.and_then(|manager| manager.control_plane.as_ref());
+
+    let mut dump = Dump(String::new());
+    dump.header(status);
     dump.basic(status, plane);
     dump.modes(status, manager);
     dump.kubernetes(status, manager);
-    dump.section("NETWORK INTERFACES");
-    for uplink in &status.uplinks {
-        let (xdp, egress) = (uplink.xdp, uplink.egress);
-        dump.line(&uplink.name, format!("XDP {xdp:?}, egress {egress:?}").to_lowercase());
-    }
+    dump.interfaces(status);
     dump.election(status, manager, plane);
-    dump.section("RUNTIME STATISTICS");
-    if let Some(process) = &status.process {
-        dump.line("Resident Memory", format!("{} KiB", process.resident_bytes / 1024));
-        dump.line("CPU Time", format!("{:.2} s", process.cpu_seconds));
-        dump.line("Open Files", process.open_files);
-    }
-    let _ =
-        writeln!(dump.0, "\n{}", render(status, Style { wide: true, colour: false }).trim_end());
-    dump.section("NFTABLES CONFIGURATION");
-    let fence = status.fence.as_ref().map(|fence| fence.strength);
-    dump.line("Rules That End Ownership", fence == Some(FenceStrength::Nftables));
-    let _ = write!(dump.0, "\n{LINE}{:>44}\n{LINE}\n", "END OF CONFIGURATION DUMP");
-    dump.0
+    dump.statistics(status);
+    dump.nftables(status);
+    dump.finish()
 }
 
 struct Dump(String);
 
 impl Dump {
+    fn header(&mut self, status: &Status) {
+        let mut now = String::new();
+        // Writing to a `String` cannot fail.
+        let _ = SystemTime.format_time(&mut Writer::new(&mut now));
+
+        let _ = write!(self.0, "\n{LINE}{:>46}\n{LINE}", "KUBE-VIP CONFIGURATION DUMP");
+        self.line("Timestamp", now);
+        self.line("Node Name", &status.host);
+        self.line("Process ID", status.pid);
+        self.0 += LINE;
+    }
+
+    fn finish(mut self) -> String {
+        let _ = write!(self.0, "\n{LINE}{:>44}\n{LINE}\n", "END OF CONFIGURATION DUMP");
+        self.0
+    }
+
     fn section(&mut self, title: &str) {
         let _ = writeln!(self.0, "\n--- {title} ---");
     }
@@ -68,6 +66,7 @@ impl Dump {
         if let Some(vip) = status.vips.first() {
             self.line("Interface", &vip.interface);
         }
+
         self.line("Instance", &status.instance);
         self.line("Version", &status.version);
         self.line("Configuration", &status.config.path);
@@ -76,12 +75,14 @@ impl Dump {
     /// Writes the announcement mode and Services sections. Without `manager`, the mode is ARP.
     fn modes(&mut self, status: &Status, manager: Option<&Manager>) {
         let mode = manager.map_or(Mode::Arp, |manager| manager.mode);
+
         self.section("BGP CONFIGURATION");
         self.line("BGP Enabled", mode == Mode::Bgp);
         if let Some(bgp) = manager.and_then(|manager| manager.bgp.as_ref()) {
             self.line("BGP AS", bgp.speaker.local_as);
             self.bgp(status);
         }
+
         self.section("ARP/NDP CONFIGURATION");
         self.line("ARP Enabled", mode == Mode::Arp);
         if let Some(manager) = manager {
@@ -89,19 +90,24 @@ impl Dump {
         }
         self.line("Wireguard Enabled", mode == Mode::WireGuard);
         self.line("Routing Table Enabled", mode == Mode::RoutingTable);
+
         self.section("SERVICES CONFIGURATION");
-        let wanted = manager.is_some_and(|manager| manager.services.is_some());
-        self.line("Services Enabled", wanted);
+        let has_services = manager.is_some_and(|manager| manager.services.is_some());
+        self.line("Services Enabled", has_services);
     }
 
     fn bgp(&mut self, status: &Status) {
-        for router in status.routing.iter().flat_map(|routing| &routing.routers) {
-            let problem = router.problem().map(|it| format!(" ({it})")).unwrap_or_default();
+        let routers = status.routing.as_ref().map_or(&[][..], |routing| &routing.routers);
+        for router in routers {
+            let problem =
+                router.problem().map(|problem| format!(" ({problem})")).unwrap_or_default();
             let summary = format!("{}, {} routes{problem}", router.state.name(), router.announced);
             self.line(&format!("BGP Peer {}", router.name), summary);
         }
+
         self.section("ACTIVE BGP RIB STATE");
-        for (vip, route) in status.vips.iter().filter_map(|vip| Some((vip, vip.route.as_ref()?))) {
+        for vip in &status.vips {
+            let Some(route) = &vip.route else { continue };
             let prefix = ipnet::IpNet::from(vip.address).to_string();
             self.line(&prefix, route.reason.as_deref().unwrap_or("announced"));
         }
@@ -109,15 +115,25 @@ impl Dump {
 
     fn kubernetes(&mut self, status: &Status, manager: Option<&Manager>) {
         let Some(kubernetes) = &status.kubernetes else { return };
+
         self.section("KUBERNETES CONFIGURATION");
         self.line("API Server", kubernetes.server.as_deref().unwrap_or("not found yet"));
         if let Some(manager) = manager {
             self.line("Kubeconfig", manager.kubernetes.config.display());
         }
+
         for request in &kubernetes.requests {
-            let code = request.code.map_or_else(|| "no answer".to_owned(), |it| it.to_string());
+            let code = request.code.map_or_else(|| "no answer".to_owned(), |code| code.to_string());
             let name = format!("Requests, {} {}, {code}", request.verb, request.resource);
             self.line(&name, request.count);
+        }
+    }
+
+    fn interfaces(&mut self, status: &Status) {
+        self.section("NETWORK INTERFACES");
+        for uplink in &status.uplinks {
+            let hooks = format!("XDP {:?}, egress {:?}", uplink.xdp, uplink.egress);
+            self.line(&uplink.name, hooks.to_lowercase());
         }
     }
 
@@ -138,20 +154,43 @@ impl Dump {
             };
             self.line("Leader Election Type", kind);
         }
+
         let lease = status.kubernetes.as_ref().and_then(|kubernetes| kubernetes.lease.as_ref());
         if let (Some(lease), Some(plane)) = (lease, plane) {
-            let seconds = |time: Duration| format!("{} seconds", time.as_secs());
             self.line("Lease Name", lease);
             self.line("Lease Duration", seconds(plane.lease.duration));
             self.line("Renew Deadline", seconds(plane.lease.renew_deadline));
             self.line("Retry Period", seconds(plane.lease.retry_period));
         }
+
         for vip in &status.vips {
             let owner = vip.owner.as_deref().unwrap_or("unknown");
             self.line(&format!("Owner of {}", vip.address), owner);
         }
         self.line("Node Labeling Enabled", manager.is_some_and(|manager| manager.label_node));
     }
+
+    fn statistics(&mut self, status: &Status) {
+        self.section("RUNTIME STATISTICS");
+        if let Some(process) = &status.process {
+            self.line("Resident Memory", format!("{} KiB", process.resident_bytes / 1024));
+            self.line("CPU Time", format!("{:.2} s", process.cpu_seconds));
+            self.line("Open Files", process.open_files);
+        }
+
+        let tables = render(status, Style { wide: true, colour: false });
+        let _ = writeln!(self.0, "\n{}", tables.trim_end());
+    }
+
+    fn nftables(&mut self, status: &Status) {
+        self.section("NFTABLES CONFIGURATION");
+        let fence = status.fence.as_ref().map(|fence| fence.strength);
+        self.line("Rules That End Ownership", fence == Some(FenceStrength::Nftables));
+    }
+}
+
+fn seconds(time: Duration) -> String {
+    format!("{} seconds", time.as_secs())
 }
 
 #[cfg(test)]

@@ -14,15 +14,19 @@ pub(crate) trait Report: Default + Serialize + DeserializeOwned {
     /// Its field below `kubernetes` in `status -o json`.
     const FIELD: &str;
 
-    /// The default if the agent reports none.
+    /// Reads the report from a status; the default if the agent reports none.
     fn of(status: &super::Status) -> Self {
-        let value = status.kubernetes.as_ref().and_then(|it| it.features.0.get(Self::FIELD));
-        value.and_then(|value| Self::deserialize(value).ok()).unwrap_or_default()
+        let Some(kubernetes) = &status.kubernetes else { return Self::default() };
+        let FeatureReports(fields) = &kubernetes.features;
+        fields.get(Self::FIELD).and_then(|value| Self::deserialize(value).ok()).unwrap_or_default()
     }
 
     fn add_to(&self, status: &mut super::Status) {
         match (serde_json::to_value(self), &mut status.kubernetes) {
-            (Ok(value), Some(it)) => drop(it.features.0.insert(Self::FIELD.to_owned(), value)),
+            (Ok(value), Some(kubernetes)) => {
+                let FeatureReports(fields) = &mut kubernetes.features;
+                fields.insert(Self::FIELD.to_owned(), value);
+            }
             (Ok(_), None) => {}
             (Err(error), _) => {
                 status.warnings.push(format!("failed to report {}: {error}", Self::FIELD));

@@ -68,12 +68,14 @@ pub(super) fn render(out: &mut String, frontends: &[FrontendStatus], style: Styl
     let mut table =
         Table::new(&["HANDSHAKES", "ACCEPTED", "REFUSED", "UNANSWERED", "INCOMPLETE", "WITHHELD"]);
     let mut listed = BTreeSet::new();
+
     for frontend in frontends {
         for backend in &frontend.backends {
             let Some(counts) = backend.connections.handshakes else { continue };
             let name =
                 format!("{}/{}", SocketAddr::new(backend.address, backend.port), frontend.protocol);
             let has_failed = counts.refused + counts.unanswered + counts.incomplete > 0;
+
             if (style.wide || has_failed) && listed.insert(name.clone()) {
                 let withheld = Cell::right(&counts.withheld);
                 let counts = counts.outcomes().map(|(_, count)| Cell::right(&count));

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::columns::{Cell, Style, Table, not_ready, ready};
 use crate::text::quote;
 
-/// It is no [`Request`](super::Request), because released callers match on all of those.
+/// Not a variant of [`Request`](super::Request), because released callers match on that exhaustively.
 #[derive(Serialize, Deserialize)]
 pub(super) struct HostRequest {
     pub(super) host: HostCommand,
@@ -75,7 +75,7 @@ pub(crate) struct ServerStatus {
     pub(crate) state: ServerState,
     /// In HTTP mode, the requests in progress. `None` if this host cannot count them.
     pub(crate) connections: Option<u64>,
-    /// The host that can.
+    /// The host that counts the connections instead.
     pub(crate) counted_on: Option<String>,
 }
 

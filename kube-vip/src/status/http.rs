@@ -23,7 +23,6 @@ use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::{Connections, IdleSince};
-use super::host::ServerReport;
 use super::{Overview, Status, metrics, ui};
 use crate::config::Config;
 use crate::linux::tcp;
@@ -81,7 +80,7 @@ enum Endpoints {
 /// The handlers' access to the agent.
 #[derive(Clone)]
 struct Source {
-    questions: mpsc::Sender<HttpQuery>,
+    queries: mpsc::Sender<HttpQuery>,
     beat: watch::Receiver<Instant>,
     stall_timeout: Duration,
 }
@@ -102,7 +101,7 @@ impl HttpServer {
         beat: watch::Receiver<Instant>,
         stall_timeout: Duration,
     ) -> Self {
-        let source = Source { questions: queries, beat, stall_timeout };
+        let source = Source { queries, beat, stall_timeout };
         Self { source, listeners: BTreeMap::new(), failed: BTreeMap::new() }
     }
 
@@ -119,51 +118,59 @@ impl HttpServer {
         metrics: Option<SocketAddr>,
         details: bool,
     ) -> Vec<String> {
-        let endpoints = if details { Endpoints::All } else { Endpoints::Public };
-        let health = health.map(|port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port));
-        let wanted: BTreeMap<_, _> = health
-            .map(|address| (address, (Endpoints::Health, "healthCheckPort")))
-            .into_iter()
-            .chain(metrics.map(|it| (it, (endpoints, "prometheusServer"))))
-            .collect();
-        let stays = |address: &SocketAddr, endpoints: Endpoints| {
-            wanted.get(address).is_some_and(|(wanted, _)| *wanted == endpoints)
-        };
-        for (_, (_, task)) in
-            self.listeners.extract_if(.., |address, (endpoints, _)| !stays(address, *endpoints))
-        {
-            task.abort();
+        let mut wanted = BTreeMap::new();
+        if let Some(port) = health {
+            let address = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port);
+            wanted.insert(address, (Endpoints::Health, "healthCheckPort"));
         }
-        self.failed.retain(|address, _| wanted.contains_key(address));
-        for (address, (endpoints, key)) in wanted {
-            if self.listeners.contains_key(&address) {
-                continue;
+        if let Some(address) = metrics {
+            let endpoints = if details { Endpoints::All } else { Endpoints::Public };
+            wanted.insert(address, (endpoints, "prometheusServer"));
+        }
+
+        self.listeners.retain(|address, (endpoints, task)| {
+            let is_wanted = wanted.get(address).is_some_and(|(wanted, _)| *wanted == *endpoints);
+            if !is_wanted {
+                task.abort();
             }
-            match tcp::bind(address) {
-                Ok(socket) => {
-                    tracing::info!(%address, "{key}: listening");
-                    let task = tokio::spawn(serve(socket, endpoints, self.source.clone()));
-                    self.listeners.insert(address, (endpoints, task.abort_handle()));
-                    self.failed.remove(&address);
-                }
-                Err(error) => {
-                    let line = format!(
-                        "{key}: failed to listen on {address}: {error}; continuing without it"
-                    );
-                    if self.failed.get(&address) != Some(&line) {
-                        tracing::warn!("{line}");
-                    }
-                    self.failed.insert(address, line);
-                }
+            is_wanted
+        });
+        self.failed.retain(|address, _| wanted.contains_key(address));
+
+        for (address, (endpoints, key)) in wanted {
+            if !self.listeners.contains_key(&address) {
+                self.open_listener(address, endpoints, key);
             }
         }
         self.failed.values().cloned().collect()
+    }
+
+    /// `key` is the setting that names the address.
+    fn open_listener(&mut self, address: SocketAddr, endpoints: Endpoints, key: &str) {
+        match tcp::bind(address) {
+            Ok(socket) => {
+                tracing::info!(%address, "{key}: listening");
+                let task = tokio::spawn(serve(socket, endpoints, self.source.clone()));
+                self.listeners.insert(address, (endpoints, task.abort_handle()));
+                self.failed.remove(&address);
+            }
+            Err(error) => {
+                let line =
+                    format!("{key}: failed to listen on {address}: {error}; continuing without it");
+                if self.failed.get(&address) != Some(&line) {
+                    tracing::warn!("{line}");
+                }
+                self.failed.insert(address, line);
+            }
+        }
     }
 }
 
 impl Drop for HttpServer {
     fn drop(&mut self) {
-        self.listeners.values().for_each(|(_, task)| task.abort());
+        for (_, task) in self.listeners.values() {
+            task.abort();
+        }
     }
 }
 
@@ -188,11 +195,13 @@ async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idl
         Endpoints::Public if local_and_peer_ip(&stream).is_some_and(is_one_host) => Endpoints::All,
         endpoints => endpoints,
     };
-    let asked = Arc::new(Notify::new());
-    let first = Arc::clone(&asked);
+
+    let first_request = Arc::new(Notify::new());
+    let notifier = Arc::clone(&first_request);
     let handle = service_fn(move |request: Request<Incoming>| {
-        first.notify_one();
-        let (source, idle) = (source.clone(), idle.clone());
+        notifier.notify_one();
+        let source = source.clone();
+        let idle = idle.clone();
         async move {
             let answer = source.answer(endpoints, &request);
             Ok::<_, Infallible>(idle.interrupted_by(answer).await)
@@ -202,8 +211,9 @@ async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idl
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), handle);
+
     let silence = async {
-        if timeout(FIRST_REQUEST_TIMEOUT, asked.notified()).await.is_ok() {
+        if timeout(FIRST_REQUEST_TIMEOUT, first_request.notified()).await.is_ok() {
             std::future::pending::<()>().await;
         }
     };
@@ -243,6 +253,7 @@ impl Source {
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
+
         match (request.uri().path(), endpoints) {
             // kube-keepalived-vip's manifests probe `/health`.
             ("/healthz" | "/health", _) => self.health_page(|verdict| verdict.broken, None).await,
@@ -278,62 +289,59 @@ impl Source {
         if request.uri().path() != "/ui/state" {
             return text(StatusCode::NOT_FOUND, "not found\n");
         }
+
         let search = ui::search(request.uri().query());
-        match self
-            .query(|reply| HttpQuery::Overview(search, reply), STATUS_TIMEOUT)
-            .await
-            .map(|it| serde_json::to_string(&it))
-        {
-            Some(Ok(json)) => page(StatusCode::OK, "application/json", json),
-            Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-            None => text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE),
+        let overview = self.query(|reply| HttpQuery::Overview(search, reply), STATUS_TIMEOUT).await;
+        let Some(overview) = overview else {
+            return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);
+        };
+
+        match serde_json::to_string(&overview) {
+            Ok(json) => page(StatusCode::OK, "application/json", json),
+            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         }
     }
 
     async fn metrics(&self, details: bool) -> Page {
-        let status = self.query(HttpQuery::Status, STATUS_TIMEOUT).await;
-        let is_large = status.as_ref().is_some_and(|it| it.services.len() > MAX_QUICK_SERVICES);
+        let Some(status) = self.query(HttpQuery::Status, STATUS_TIMEOUT).await else {
+            return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);
+        };
+        let query = |reply| HttpQuery::Overview(String::new(), reply);
+        let Some(Overview { conditions, servers, .. }) = self.query(query, STATUS_TIMEOUT).await
+        else {
+            return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);
+        };
 
-        let mut conditions = Vec::new();
-        let mut servers = ServerReport::default();
-        if status.is_some() {
-            let query = |answer| HttpQuery::Overview(String::new(), answer);
-            let Some(overview) = self.query(query, STATUS_TIMEOUT).await else {
-                return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);
-            };
-            conditions = overview.conditions;
-            servers = overview.servers;
-        }
-
-        let render =
-            move || status.map(|status| metrics::render(&status, &conditions, &servers, details));
-        match offload(is_large, render).await.flatten() {
+        let is_large = status.services.len() > MAX_QUICK_SERVICES;
+        let render = move || metrics::render(&status, &conditions, &servers, details);
+        match offload(is_large, render).await {
             Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
             Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
             None => text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE),
         }
     }
 
-    /// Serves a health endpoint. `wrong` selects the relevant failure. `busy` is the failure to report, if any, when
+    /// Serves a health endpoint. `select` picks the relevant failure. `busy` is the failure to report, if any, when
     /// the query times out.
     async fn health_page(
         &self,
-        wrong: fn(AgentHealth) -> Option<String>,
+        select: fn(AgentHealth) -> Option<String>,
         busy: Option<&str>,
     ) -> Page {
-        let silent = self.beat.borrow().elapsed();
-        let wrong = if silent > self.stall_timeout {
-            Some(format!("the agent's main loop has stalled for {} s", silent.as_secs()))
+        let silence = self.beat.borrow().elapsed();
+        let failure = if silence > self.stall_timeout {
+            Some(format!("the agent's main loop has stalled for {} s", silence.as_secs()))
         } else {
             match self.query(HttpQuery::Verdict, VERDICT_TIMEOUT).await {
-                Some(verdict) => wrong(verdict),
+                Some(verdict) => select(verdict),
                 None => busy.map(str::to_owned),
             }
         };
-        match wrong {
+
+        match failure {
             None => text(StatusCode::OK, "OK"),
-            Some(wrong) => {
-                text(StatusCode::SERVICE_UNAVAILABLE, wrong.replace(['\r', '\n'], " ") + "\n")
+            Some(failure) => {
+                text(StatusCode::SERVICE_UNAVAILABLE, failure.replace(['\r', '\n'], " ") + "\n")
             }
         }
     }
@@ -345,11 +353,11 @@ impl Source {
         limit: Duration,
     ) -> Option<T> {
         let (sender, answer) = oneshot::channel();
-        let asked = async {
-            self.questions.send(query(sender)).await.ok()?;
+        let exchange = async {
+            self.queries.send(query(sender)).await.ok()?;
             answer.await.ok()
         };
-        timeout(limit, asked).await.ok().flatten()
+        timeout(limit, exchange).await.ok().flatten()
     }
 }
 
@@ -381,7 +389,7 @@ mod tests {
     ) -> (u16, String) {
         let (queries, mut asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now() - silent);
-        let source = Source { questions: queries, beat, stall_timeout: Duration::from_secs(10) };
+        let source = Source { queries, beat, stall_timeout: Duration::from_secs(10) };
         let agent = tokio::spawn(async move {
             while let Some(query) = asked.recv().await {
                 match (query, &verdict) {
@@ -460,7 +468,7 @@ mod tests {
                 }
             }
         });
-        let source = Source { questions: queries, beat, stall_timeout: Duration::from_secs(10) };
+        let source = Source { queries, beat, stall_timeout: Duration::from_secs(10) };
         let listener = TcpListener::bind(("::", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let served = tokio::spawn(serve(listener, Endpoints::Public, source));
@@ -486,7 +494,7 @@ mod tests {
         let address = socket.local_addr().unwrap();
         let (queries, _asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now());
-        let source = Source { questions: queries, beat, stall_timeout: Duration::from_secs(10) };
+        let source = Source { queries, beat, stall_timeout: Duration::from_secs(10) };
         let serving = tokio::spawn(serve(socket, Endpoints::Health, source));
         let mut silent = Vec::new();
         for _ in 0..2 * MAX_CONNECTIONS {

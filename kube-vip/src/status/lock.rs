@@ -67,17 +67,21 @@ pub struct InstanceLock {
 impl InstanceLock {
     /// Locks the instance name without blocking.
     pub fn acquire(dir: &Path, instance: &str) -> Result<Self, LockError> {
-        let taken = |holder| LockError::InstanceTaken { instance: instance.to_owned(), holder };
         let path = dir.join(format!("{instance}.lock"));
-        let lock = Lock::acquire(path.clone(), Some(instance))?.map_err(|holder| {
+        let lock = Lock::acquire(path.clone(), Some(instance))?.map_err(|mut holder| {
             // The PID in the file may belong to a container's PID namespace.
-            match marker_address(&path).map(|marker| marker_owner(&marker)) {
-                Some(MarkerOwner::Root(pid)) => taken(Holder { pid, ..holder }),
-                _ => taken(holder),
+            if let Some(marker) = marker_address(&path)
+                && let MarkerOwner::Root(pid) = marker_owner(&marker)
+            {
+                holder.pid = pid;
             }
+            LockError::InstanceTaken { instance: instance.to_owned(), holder }
         })?;
-        let named = |pid| taken(Holder { instance: instance.to_owned(), pid });
-        let marker = bind_marker(&path).map_err(named)?;
+
+        let marker = bind_marker(&path).map_err(|pid| LockError::InstanceTaken {
+            instance: instance.to_owned(),
+            holder: Holder { instance: instance.to_owned(), pid },
+        })?;
         Ok(Self { _marker: marker, _lock: lock })
     }
 }
@@ -92,6 +96,7 @@ const BIND_ATTEMPTS: usize = 3;
 /// file lock. The error holds the current owner's PID, if visible.
 fn bind_marker(path: &Path) -> Result<Option<Socket>, Option<u32>> {
     let Some(address) = marker_address(path) else { return Ok(None) };
+
     for _ in 0..BIND_ATTEMPTS {
         let Ok(marker) = Socket::new(Domain::UNIX, Type::STREAM, None) else { return Ok(None) };
         match marker.bind(&address) {
@@ -99,6 +104,7 @@ fn bind_marker(path: &Path) -> Result<Option<Socket>, Option<u32>> {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             Err(_) => return Ok(None),
         }
+
         match marker_owner(&address) {
             MarkerOwner::Root(pid) => return Err(pid),
             // Any user can bind an abstract socket, so only root's may block startup.
@@ -129,21 +135,26 @@ enum MarkerOwner {
 }
 
 fn marker_owner(address: &SockAddr) -> MarkerOwner {
-    let client = Socket::new(Domain::UNIX, Type::STREAM, None);
-    // Do not block on a full backlog.
-    let asked = client.and_then(|client| {
-        client.set_nonblocking(true)?;
-        client.connect(address)?;
-        Ok(client)
-    });
-    match asked.map(|client| getsockopt(&client, PeerCredentials)) {
-        Ok(Ok(peer)) if peer.uid() != 0 => MarkerOwner::Unprivileged,
-        // 0 is a process of another PID namespace.
-        Ok(Ok(peer)) => MarkerOwner::Root(Some(peer.pid().unsigned_abs()).filter(|pid| *pid != 0)),
-        Ok(Err(_)) => MarkerOwner::Root(None),
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => MarkerOwner::Root(None),
-        Err(_) => MarkerOwner::Closed,
+    let client = match connect_nonblocking(address) {
+        Ok(client) => client,
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return MarkerOwner::Root(None),
+        Err(_) => return MarkerOwner::Closed,
+    };
+
+    match getsockopt(&client, PeerCredentials) {
+        Ok(peer) if peer.uid() != 0 => MarkerOwner::Unprivileged,
+        // PID 0 is a process of another PID namespace.
+        Ok(peer) if peer.pid() != 0 => MarkerOwner::Root(Some(peer.pid().unsigned_abs())),
+        Ok(_) | Err(_) => MarkerOwner::Root(None),
     }
+}
+
+/// Connects without blocking on a full backlog.
+fn connect_nonblocking(address: &SockAddr) -> io::Result<Socket> {
+    let client = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    client.set_nonblocking(true)?;
+    client.connect(address)?;
+    Ok(client)
 }
 
 /// Further lock files stay empty, because each name takes a page of memory.
@@ -177,6 +188,7 @@ impl VipLocks {
         for vip in wanted.iter().filter(|vip| !self.held.contains_key(vip)) {
             new.insert(*vip, self.lock(*vip, new.len())?);
         }
+
         self.held.append(&mut new);
         self.held.retain(|vip, _| wanted.contains(vip));
         pack(&mut self.held);
@@ -231,6 +243,7 @@ impl Lock {
                 }
                 (file, _) => file?,
             };
+
             match file.try_lock() {
                 Ok(()) => {}
                 // An unprivileged process locked the file while it was world-readable. Only root may block startup.
@@ -243,7 +256,8 @@ impl Lock {
                 Err(TryLockError::WouldBlock) => return Ok(Err(holder(&mut file))),
                 Err(TryLockError::Error(error)) => return Err(error),
             }
-            // Its last holder may have removed it between open and lock.
+
+            // The last holder may have removed the file between open and lock.
             if is_at(&file, path) {
                 file.set_len(0)?;
                 if let Some(instance) = instance {

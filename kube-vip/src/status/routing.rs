@@ -113,11 +113,10 @@ pub(super) fn render(out: &mut String, routing: &RoutingStatus, style: Style) {
     if let Some(table) = routing.table {
         let _ = writeln!(out, "routes: in table {table}, for a routing daemon to announce\n");
     }
+
     let mut table = Table::new(&["ROUTER", "AS", "STATE", "FOR", "BFD", "ROUTES", ""]);
     for router in &routing.routers {
         let paint = if router.state == SessionState::Established { ready } else { not_ready };
-        let earlier =
-            || router.last_error.as_ref().map(|error| Cell::plain(format!("last error: {error}")));
         table.row([
             Cell::plain(&router.name),
             Cell::right(&router.asn.map_or_else(|| "-".to_owned(), |asn| asn.to_string())),
@@ -125,12 +124,18 @@ pub(super) fn render(out: &mut String, routing: &RoutingStatus, style: Style) {
             Cell::right(&format!("{} s", router.since_seconds)),
             Cell::plain(router.bfd.as_deref().unwrap_or("-")),
             Cell::right(&router.announced),
-            router
-                .problem()
-                .map(|it| not_ready(&it))
-                .or_else(earlier)
-                .unwrap_or_else(|| Cell::plain("")),
+            remark_cell(router),
         ]);
     }
     table.print(out, style);
+}
+
+fn remark_cell(router: &RouterStatus) -> Cell {
+    if let Some(problem) = router.problem() {
+        not_ready(&problem)
+    } else if let Some(error) = &router.last_error {
+        Cell::plain(format!("last error: {error}"))
+    } else {
+        Cell::plain("")
+    }
 }

@@ -59,6 +59,7 @@ impl AgentSocket {
             let pid = live.peer_cred().ok().and_then(|cred| cred.pid()).unwrap_or(0);
             return Err(SocketError::Taken { path, pid });
         }
+
         match Self::listen(dir, &path) {
             Ok((listener, identity)) => Ok(Self { listener, path, identity }),
             Err(cause) => Err(SocketError::Io { path, cause }),
@@ -67,13 +68,15 @@ impl AgentSocket {
 
     fn listen(dir: &Path, path: &Path) -> io::Result<(UnixListener, (u64, u64))> {
         run_dir::make(dir)?;
+
         // Bind under a temporary name and rename, so that clients cannot connect before the mode is set.
-        let unnamed = dir.join(format!(".{}.sock", std::process::id()));
-        remove_if_exists(&unnamed)?;
-        let listener = UnixListener::bind(&unnamed)?;
-        fs::set_permissions(&unnamed, fs::Permissions::from_mode(0o600))?;
-        let identity = identity(&unnamed)?;
-        fs::rename(&unnamed, path)?;
+        let temporary = dir.join(format!(".{}.sock", std::process::id()));
+        remove_if_exists(&temporary)?;
+        let listener = UnixListener::bind(&temporary)?;
+        fs::set_permissions(&temporary, fs::Permissions::from_mode(0o600))?;
+
+        let identity = identity(&temporary)?;
+        fs::rename(&temporary, path)?;
         Ok((listener, identity))
     }
 
@@ -82,16 +85,17 @@ impl AgentSocket {
     where
         F: Future<Output = Reply>,
     {
-        let refuse = |_| async {
-            StepsResponse::Refused(
-                "this agent balances nothing yet; `kube-vip doctor` without a name shows why"
-                    .to_owned(),
-            )
-        };
-        let no_conditions =
-            |_| async { ConditionsResponse::Refused("this agent balances nothing".into()) };
-        let no_host = |_, responder: Responder| responder.refuse("this agent balances nothing");
-        self.serve_with_doctor(reply, refuse, no_conditions, no_host).await;
+        const NO_STEPS: &str =
+            "this agent balances nothing yet; `kube-vip doctor` without a name shows why";
+        const NOT_BALANCING: &str = "this agent balances nothing";
+
+        self.serve_with_doctor(
+            reply,
+            |_| async { StepsResponse::Refused(NO_STEPS.to_owned()) },
+            |_| async { ConditionsResponse::Refused(NOT_BALANCING.to_owned()) },
+            |_, responder: Responder| responder.refuse(NOT_BALANCING),
+        )
+        .await;
     }
 
     /// Like [`Self::serve`]; `steps` follows the connections of the named Service.
@@ -107,14 +111,15 @@ impl AgentSocket {
         C: Future<Output = ConditionsResponse> + Send + 'static,
         H: Future<Output = ()> + Send + 'static,
     {
-        let (asked, mut requests) = mpsc::channel(REQUEST_QUEUE_LEN);
+        let (queue, mut requests) = mpsc::channel(REQUEST_QUEUE_LEN);
         let mut connections = JoinSet::new();
+
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
                     Ok((stream, _)) => {
-                        let asked = asked.clone();
-                        connections.spawn(async move { read_request(stream, asked).await });
+                        let queue = queue.clone();
+                        connections.spawn(async move { read_request(stream, queue).await });
                     }
                     Err(error) => {
                         tracing::warn!(%error, "failed to accept on the control socket");
@@ -143,6 +148,7 @@ impl AgentSocket {
                     }
                 },
             }
+
             while connections.try_join_next().is_some() {}
         }
     }
@@ -168,14 +174,17 @@ impl Query {
 }
 
 /// Reads and queues a client's request.
-async fn read_request(stream: UnixStream, asked: mpsc::Sender<(Query, UnixStream)>) {
+async fn read_request(stream: UnixStream, queue: mpsc::Sender<(Query, UnixStream)>) {
     let mut reader = BufReader::new(stream.take(MAX_REQUEST_BYTES));
     let mut line = String::new();
     let read = tokio::time::timeout(IO_TIMEOUT, reader.read_line(&mut line)).await;
     let stream = reader.into_inner().into_inner();
+
     match read {
         Ok(Ok(_)) => match Query::parse(&line) {
-            Ok(request) => drop(asked.send((request, stream)).await),
+            Ok(query) => {
+                let _ = queue.send((query, stream)).await;
+            }
             Err(error) => {
                 let version = env!("CARGO_PKG_VERSION");
                 let why = format!("invalid request for agent version {version}: {error}");

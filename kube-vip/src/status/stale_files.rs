@@ -21,12 +21,13 @@ pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for path in files(dir)? {
         let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
-        let of_vip = name.starts_with(VIP) && name.ends_with(LOCK);
-        let name = match [SOCKET, LOCK, PARAMETERS].iter().find_map(|end| name.strip_suffix(*end)) {
-            _ if of_vip => holder(&path),
-            Some(name) => name.to_owned(),
-            None => continue,
+        let Some(stem) = [SOCKET, LOCK, PARAMETERS].iter().find_map(|end| name.strip_suffix(*end))
+        else {
+            continue;
         };
+        let is_vip_lock = name.starts_with(VIP) && name.ends_with(LOCK);
+        let name = if is_vip_lock { holder(&path) } else { stem.to_owned() };
+
         // Dot files are temporary sockets that have not been renamed yet.
         if !name.is_empty() && !name.starts_with('.') {
             names.insert(name);
@@ -42,9 +43,12 @@ pub fn remove_left(dir: &Path, instance: &str) -> io::Result<Vec<(PathBuf, Resul
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let vip = name.strip_prefix(VIP).and_then(|name| name.strip_suffix(LOCK));
         let vip: Option<IpAddr> = vip.and_then(|vip| vip.parse().ok());
+
         let result = if path == socket::path(dir, instance) {
             fs::remove_file(&path).map_err(|error| error.to_string())
-        } else if let Some(vip) = vip.filter(|_| holder(&path) == instance) {
+        } else if let Some(vip) = vip
+            && holder(&path) == instance
+        {
             // Dropping the lock removes its file.
             VipLocks::acquire(dir, instance, [vip]).map(drop).map_err(|error| error.to_string())
         } else {

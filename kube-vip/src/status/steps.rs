@@ -26,8 +26,8 @@ pub(crate) enum Outcome {
     Finding(Condition),
 }
 
-/// The request for the steps of a Service or load balancer. It is no [`Request`](super::Request), because released
-/// callers match on all of those.
+/// The request for the steps of a Service or load balancer. Not a variant of [`Request`](super::Request), because
+/// released callers match on that exhaustively.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StepsRequest {
     pub(super) steps: String,
@@ -66,6 +66,7 @@ pub(crate) fn render(steps: &[Step], style: Style) -> String {
                     format!("{} [{}]", finding.message, finding.code.name()),
                 ),
             };
+
             let _ = writeln!(out, "  {label}  {:<11} {}", printable(&step.step), printable(&text));
             if let Some(finding) = step.finding() {
                 let _ = writeln!(out, "{:23}fix: {}", "", printable(&finding.remedy));

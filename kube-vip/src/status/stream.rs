@@ -51,11 +51,13 @@ async fn write_list<T: Serialize>(
     mut parts: Parts<T>,
 ) -> io::Result<()> {
     write(out, opening.as_bytes()).await?;
+
     let mut separator = "";
     while let Some(part) = parts.next().await {
         let mut bytes = Vec::new();
         for entry in part {
-            bytes.extend(std::mem::replace(&mut separator, ",").bytes());
+            bytes.extend(separator.bytes());
+            separator = ",";
             serde_json::to_writer(&mut bytes, &entry)?;
         }
         write(out, &bytes).await?;

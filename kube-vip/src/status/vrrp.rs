@@ -40,15 +40,14 @@ pub struct TrackerStatus {
 impl VrrpStatus {
     /// The fault, the warning, and the failing trackers that lower the priority.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        let weighted = self.track.iter().filter(|it| it.weight != 0);
-        let failing =
-            weighted.filter_map(|it| Some(format!("{} failed: {}", it.name, it.error.as_ref()?)));
-        self.fault
-            .iter()
-            .chain(&self.warning)
-            .cloned()
-            .chain(failing)
-            .map(|it| format!("VRRP group {}: {it}", self.name))
+        let weighted = self.track.iter().filter(|tracker| tracker.weight != 0);
+        let failing = weighted.filter_map(|tracker| {
+            let error = tracker.error.as_ref()?;
+            Some(format!("{} failed: {error}", tracker.name))
+        });
+
+        let problems = [&self.fault, &self.warning].into_iter().flatten().cloned().chain(failing);
+        problems.map(|problem| format!("VRRP group {}: {problem}", self.name))
     }
 }
 
@@ -57,17 +56,18 @@ pub(super) fn render(out: &mut String, groups: &[VrrpStatus], style: Style) {
         return;
     }
     let _ = writeln!(out, "VRRP has no quorum: a network partition gives two owners");
+
     let mut table =
         Table::new(&["GROUP", "ID", "VERSION", "INTERFACE", "STATE", "PRIORITY", "MASTER"]);
-    for it in groups {
+    for group in groups {
         table.row([
-            Cell::plain(&it.name),
-            Cell::right(&it.id),
-            Cell::right(&it.version),
-            Cell::plain(&it.interface),
-            if it.fault.is_some() { not_ready(&it.state) } else { ready(&it.state) },
-            Cell::right(&it.priority),
-            optional(it.master),
+            Cell::plain(&group.name),
+            Cell::right(&group.id),
+            Cell::right(&group.version),
+            Cell::plain(&group.interface),
+            if group.fault.is_some() { not_ready(&group.state) } else { ready(&group.state) },
+            Cell::right(&group.priority),
+            optional(group.master),
         ]);
     }
     table.print(out, style);

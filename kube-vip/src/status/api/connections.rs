@@ -13,7 +13,7 @@ use crate::connections::{Inputs, Monitor, Port, Verdicts};
 use crate::plan::Desired;
 use crate::status::condition::{Code, announce_only_command};
 
-/// By then all hosts have probed, and a Pod that was being replaced is gone.
+/// The delay before an event. By then all hosts have probed, and a Pod that was being replaced is gone.
 const SETTLE: Duration = Duration::from_secs(3);
 
 /// After this long an event is taken to have been sent by an earlier owner.
@@ -33,7 +33,7 @@ struct Failure {
     port: Port,
     reason: &'static str,
     note: String,
-    /// The Service's owner, which otherwise reports, does not know of it.
+    /// The Service's owner, which otherwise reports, does not know of the failure.
     is_local: bool,
 }
 
@@ -55,60 +55,68 @@ impl ConnectionEvents {
     ) -> Vec<Event> {
         let inputs = monitor.inputs();
         let now = Instant::now();
-        let mut messages =
-            BTreeMap::from_iter(monitor.node_fault().map(|it| (String::new(), it.summary())));
+        let mut messages = BTreeMap::new();
+        if let Some(fault) = monitor.node_fault() {
+            messages.insert(String::new(), fault.summary());
+        }
 
-        let mut all = conditions(&inputs, &monitor.verdicts());
+        let mut failures = failures(&inputs, &monitor.verdicts());
         for (port, has_retries) in monitor.incomplete_ports() {
             // On the address's own network, the likelier cause is a scan.
             let is_off_link = is_off_link(port.address().ip());
             if (is_off_link || has_retries)
-                && let Some(condition) = lost_replies(&inputs, port, is_off_link)
+                && let Some(failure) = lost_replies(&inputs, port, is_off_link)
             {
-                all.entry(inputs.name(port)).or_insert(condition);
+                failures.entry(inputs.name(port)).or_insert(failure);
             }
         }
 
         let mut events = Vec::new();
-        for (name, Failure { port, reason, note, is_local }) in all {
+        for (name, Failure { port, reason, note, is_local }) in failures {
             messages.insert(name.to_owned(), note.clone());
             let Some(service) = inputs.service(port) else { continue };
 
             let episode = self.episodes.entry((Arc::clone(&service.uid), reason));
             let episode = episode.or_insert(Episode { since: now, last: now, has_event: false });
             episode.last = now;
-            let is_due = (SETTLE..EVENT_WINDOW).contains(&(now - episode.since));
-            if is_due
-                && (is_local || desired.news.contains_key(&service.name))
-                && !std::mem::replace(&mut episode.has_event, true)
-            {
+
+            let is_due =
+                !episode.has_event && (SETTLE..EVENT_WINDOW).contains(&(now - episode.since));
+            if is_due && (is_local || desired.news.contains_key(&service.name)) {
+                episode.has_event = true;
                 let about =
                     Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) };
                 events.push(Event { about, warning: true, reason, action: "Forward", note });
             }
         }
-        self.episodes.retain(|_, it| it.last == now || it.has_event && now < it.last + EPISODE_GAP);
-        self.log(messages);
+
+        self.episodes.retain(|_, episode| {
+            episode.last == now || (episode.has_event && now < episode.last + EPISODE_GAP)
+        });
+        self.log_changes(messages);
         events
     }
 
-    fn log(&mut self, messages: BTreeMap<String, String>) {
-        for (_, message) in messages.iter().filter(|(name, it)| self.logged.get(*name) != Some(it))
-        {
-            warn!("{message}");
+    fn log_changes(&mut self, messages: BTreeMap<String, String>) {
+        for (name, message) in &messages {
+            if self.logged.get(name) != Some(message) {
+                warn!("{message}");
+            }
         }
+
         for name in self.logged.keys().filter(|name| !messages.contains_key(*name)) {
             match name.as_str() {
                 "" => info!("forwarding to Pods no longer fails"),
                 frontend => info!(frontend, "no backend fails its probes any more"),
             }
         }
+
         self.logged = messages;
     }
 }
 
-/// The most important condition of each Service or load balancer, by name.
-fn conditions<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Failure> {
+/// The most important failure of each Service or load balancer, by name.
+fn failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Failure> {
     let mut all = BTreeMap::new();
     for (port, note) in inputs.left_for_firewall() {
         all.entry(inputs.name(port)).or_insert(Failure {

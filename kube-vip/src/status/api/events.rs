@@ -51,64 +51,109 @@ impl EventState {
         now: Instant,
         mut emit: impl FnMut(Event) -> bool,
     ) {
-        let (vips, news) = (&desired.dataplane.vips, &desired.news);
-        let before = std::mem::replace(&mut self.vips, vips.clone());
-        let services = std::mem::replace(&mut self.services, news.clone());
-        // A VIP removed from the configuration does not count as lost.
-        let moved = before.changes(vips).filter(|it| it.new.is_some()).map(|it| *it.key);
-        let moved = moved.filter(|vip| owns(&before, vip) != owns(vips, vip));
-        let (taken, lost): (BTreeSet<_>, BTreeSet<_>) = moved.partition(|vip| owns(vips, vip));
+        let vips = &desired.dataplane.vips;
+        let services = &desired.news;
+        let old_vips = std::mem::replace(&mut self.vips, vips.clone());
+        let old_services = std::mem::replace(&mut self.services, services.clone());
+
+        let (taken, lost) = taken_and_lost(&old_vips, vips);
         for event in changes(&lost, &taken, leaving) {
             emit(event);
         }
-        let changed = services.changes(news).map(|it| it.key.clone());
-        let mut names: BTreeSet<Name> = changed.chain(self.conditions.keys().cloned()).collect();
-        if !taken.is_empty() {
-            let served = news.values().filter(|it| it.vips.iter().any(|vip| taken.contains(vip)));
-            names.extend(served.map(|it| it.name.clone()));
-        }
-        for name in &names {
-            let (last, conditions) = (services.get(name), self.conditions.remove(name));
-            let Some(service) = news.get(name) else {
-                if let Some(event) =
-                    last.filter(|_| leaving).and_then(|it| self.released(it, &before))
+
+        for name in self.affected_services(&old_services, &taken) {
+            let old_service = old_services.get(&name);
+            let old_problems = self.conditions.remove(&name);
+            let Some(service) = services.get(&name) else {
+                if leaving
+                    && let Some(old_service) = old_service
+                    && let Some(event) = self.release_event(old_service, &old_vips)
                 {
                     emit(event);
                 }
                 continue;
             };
-            let last = last.filter(|last| last.uid == service.uid);
-            let was_reported =
-                |vip: &IpAddr| owns(&before, vip) && last.is_some_and(|it| it.vips.contains(vip));
-            let here = || service.vips.iter().filter(|vip| owns(vips, vip));
-            if here().any(|vip| !was_reported(vip)) {
-                let (about, reason) = (subject_of(service), "VirtualIPTaken");
-                let note = format!("node {} now owns {}", self.node, format_addresses(here()));
-                emit(Event { about, warning: false, reason, action: "TakeOver", note });
+
+            // A recreated Service has no history.
+            let old_service = old_service.filter(|old| old.uid == service.uid);
+            if let Some(event) = self.takeover_event(service, old_service, &old_vips) {
+                emit(event);
             }
-            let conditions = conditions.filter(|_| last.is_some()).unwrap_or_default();
-            let left = report_problems(conditions, service, now, &mut emit);
-            if !left.is_empty() {
-                self.conditions.insert(name.clone(), left);
+
+            let known = match old_service {
+                Some(_) => old_problems.unwrap_or_default(),
+                None => Problems::new(),
+            };
+            let problems = report_problems(known, service, now, &mut emit);
+            if !problems.is_empty() {
+                self.conditions.insert(name, problems);
             }
         }
     }
 
+    /// The Services that have changed, have problems, or have one of the `taken` VIPs.
+    fn affected_services(
+        &self,
+        old_services: &CowMap<Name, Arc<Service>>,
+        taken: &BTreeSet<IpAddr>,
+    ) -> BTreeSet<Name> {
+        let changed = old_services.changes(&self.services).map(|change| change.key.clone());
+        let mut names: BTreeSet<Name> = changed.chain(self.conditions.keys().cloned()).collect();
+
+        if !taken.is_empty() {
+            for service in self.services.values() {
+                if service.vips.iter().any(|vip| taken.contains(vip)) {
+                    names.insert(service.name.clone());
+                }
+            }
+        }
+        names
+    }
+
+    /// The takeover event for a Service, if this node owns a VIP that it has not reported for that Service.
+    fn takeover_event(
+        &self,
+        service: &Service,
+        old_service: Option<&Arc<Service>>,
+        old_vips: &CowMap<IpAddr, Vip>,
+    ) -> Option<Event> {
+        let was_reported = |vip: &IpAddr| {
+            owns(old_vips, vip) && old_service.is_some_and(|old| old.vips.contains(vip))
+        };
+        let owned = service.vips.iter().filter(|vip| owns(&self.vips, vip));
+        if owned.clone().all(was_reported) {
+            return None;
+        }
+
+        Some(Event {
+            about: subject_of(service),
+            warning: false,
+            reason: "VirtualIPTaken",
+            action: "TakeOver",
+            note: format!("node {} now owns {}", self.node, format_addresses(owned)),
+        })
+    }
+
     /// The release event for a Service, if this node owned any of its VIPs `before`.
-    fn released(&self, service: &Service, before: &CowMap<IpAddr, Vip>) -> Option<Event> {
-        let mut were_here = service.vips.iter().filter(|vip| owns(before, vip)).peekable();
-        were_here.peek()?;
-        let (about, reason) = (subject_of(service), "VirtualIPReleased");
-        let (node, vips) = (&self.node, format_addresses(were_here));
-        let note = format!("node {node} released {vips} because kube-vip is shutting down");
-        Some(Event { about, warning: false, reason, action: "Release", note })
+    fn release_event(&self, service: &Service, before: &CowMap<IpAddr, Vip>) -> Option<Event> {
+        let vips = format_addresses(service.vips.iter().filter(|vip| owns(before, vip)));
+        if vips.is_empty() {
+            return None;
+        }
+
+        Some(Event {
+            about: subject_of(service),
+            warning: false,
+            reason: "VirtualIPReleased",
+            action: "Release",
+            note: format!("node {} released {vips} because kube-vip is shutting down", self.node),
+        })
     }
 
     /// Time until the next pending problem is due to be reported.
     pub(super) fn settles_in(&self, now: Instant) -> Option<Duration> {
-        let conditions =
-            self.conditions.values().flat_map(|conditions| conditions.values().flatten());
-        conditions.map(|since| (*since + GRACE_PERIOD).duration_since(now)).min()
+        let pending = self.conditions.values().flat_map(|problems| problems.values().flatten());
+        pending.map(|since| (*since + GRACE_PERIOD).duration_since(now)).min()
     }
 
     /// Events for an address conflict; empty unless this node owns the VIP.
@@ -117,16 +162,37 @@ impl EventState {
         if !owns(&self.vips, address) {
             return Vec::new();
         }
+
         let services = self.services.values().filter(|service| service.vips.contains(address));
-        let event = |about| {
-            let note = format!(
-                "{mac} on {interface} claims {address} by {by}, which node {} owns",
-                self.node
-            );
-            Event { about, warning: true, reason: "VirtualIPConflict", action: "Defend", note }
-        };
-        std::iter::once(Subject::Node).chain(services.map(|it| subject_of(it))).map(event).collect()
+        let subjects =
+            std::iter::once(Subject::Node).chain(services.map(|service| subject_of(service)));
+
+        let node = &self.node;
+        subjects
+            .map(|about| Event {
+                about,
+                warning: true,
+                reason: "VirtualIPConflict",
+                action: "Defend",
+                note: format!(
+                    "{mac} on {interface} claims {address} by {by}, which node {node} owns"
+                ),
+            })
+            .collect()
     }
+}
+
+/// The VIPs that this node has taken and lost. A VIP removed from the configuration does not count as lost.
+fn taken_and_lost(
+    old_vips: &CowMap<IpAddr, Vip>,
+    vips: &CowMap<IpAddr, Vip>,
+) -> (BTreeSet<IpAddr>, BTreeSet<IpAddr>) {
+    old_vips
+        .changes(vips)
+        .filter(|change| change.new.is_some())
+        .map(|change| *change.key)
+        .filter(|vip| owns(old_vips, vip) != owns(vips, vip))
+        .partition(|vip| owns(vips, vip))
 }
 
 fn owns(vips: &CowMap<IpAddr, Vip>, address: &IpAddr) -> bool {
@@ -145,14 +211,21 @@ fn report_problems(
     emit: &mut impl FnMut(Event) -> bool,
 ) -> Problems {
     known.retain(|condition, _| service.troubles.contains(condition));
+
     for condition in &service.troubles {
         let since = known.entry(condition.clone()).or_insert(Some(now));
         if since.is_none_or(|since| now.duration_since(since) < GRACE_PERIOD) {
             continue;
         }
-        let (about, note) = (subject_of(service), condition.text.clone());
-        let (warning, reason) = (!condition.waits, condition.reason);
-        if emit(Event { about, warning, reason, action: "Serve", note }) {
+
+        let event = Event {
+            about: subject_of(service),
+            warning: !condition.waits,
+            reason: condition.reason,
+            action: "Serve",
+            note: condition.text.clone(),
+        };
+        if emit(event) {
             *since = None;
         }
     }
@@ -170,25 +243,33 @@ fn format_addresses<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> Stri
 }
 
 fn changes(before: &BTreeSet<IpAddr>, now: &BTreeSet<IpAddr>, leaving: bool) -> Vec<Event> {
-    let gone = format_addresses(before.difference(now));
-    let new = format_addresses(now.difference(before));
     let mut events = Vec::new();
-    let about = Subject::Node;
-    if !gone.is_empty() {
-        let (warning, reason, note) = if leaving {
-            (
-                false,
-                "VirtualIPReleased",
-                format!("released {gone} because kube-vip is shutting down"),
-            )
+
+    let lost = format_addresses(before.difference(now));
+    if !lost.is_empty() {
+        let (reason, note) = if leaving {
+            ("VirtualIPReleased", format!("released {lost} because kube-vip is shutting down"))
         } else {
-            (true, "VirtualIPLost", format!("lost ownership of {gone}"))
+            ("VirtualIPLost", format!("lost ownership of {lost}"))
         };
-        events.push(Event { about: about.clone(), warning, reason, action: "Release", note });
+        events.push(Event {
+            about: Subject::Node,
+            warning: !leaving,
+            reason,
+            action: "Release",
+            note,
+        });
     }
-    if !new.is_empty() {
-        let (reason, note) = ("VirtualIPTaken", format!("now owns {new}"));
-        events.push(Event { about, warning: false, reason, action: "TakeOver", note });
+
+    let taken = format_addresses(now.difference(before));
+    if !taken.is_empty() {
+        events.push(Event {
+            about: Subject::Node,
+            warning: false,
+            reason: "VirtualIPTaken",
+            action: "TakeOver",
+            note: format!("now owns {taken}"),
+        });
     }
     events
 }

@@ -28,28 +28,46 @@ impl PathEvents {
         let mut degraded = BTreeMap::new();
         for peer in &view.config.remote_peers {
             let before = self.degraded.get(&peer.id);
-            let mut probes = peer.addresses.iter().filter_map(|it| view.probes.get(it));
-            let answers = probes.all(|it| matches!(it, Probe::Answered(_)));
-            let of = |v4| plan::path_degradation(view, peer, v4);
+            let mut probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
+            let answers = probes.all(|probe| matches!(probe, Probe::Answered(_)));
+
+            let mut current = plan::path_degradation(view, peer, true)
+                .or_else(|| plan::path_degradation(view, peer, false));
             // Keep a path degraded while its peer is down.
-            let current = of(true).or_else(|| of(false)).or(before.filter(|_| !answers).cloned());
-            match &current {
-                _ if current.as_ref() == before => {}
-                Some(description) => warn!("{description}"),
-                None => info!("the path to {} is no longer degraded", peer.id),
+            if current.is_none() && !answers {
+                current = before.cloned();
             }
-            degraded.extend(current.map(|it| (peer.id.clone(), it)));
+
+            if current.as_ref() != before {
+                match &current {
+                    Some(description) => warn!("{description}"),
+                    None => info!("the path to {} is no longer degraded", peer.id),
+                }
+            }
+            if let Some(description) = current {
+                degraded.insert(peer.id.clone(), description);
+            }
         }
+
         self.update(degraded, now)
     }
 
     fn update(&mut self, degraded: BTreeMap<String, String>, now: Instant) -> Option<Event> {
         self.degraded = degraded;
-        let has_news = self.degraded.keys().any(|peer| !self.reported.contains(peer))
-            || self.degraded.is_empty() && !self.reported.is_empty();
-        self.due = has_news.then(|| self.due.unwrap_or(now + SETTLE));
-        self.due.take_if(|due| *due <= now)?;
+
         let new = self.degraded.iter().find(|(peer, _)| !self.reported.contains(*peer));
+        let is_restored = self.degraded.is_empty() && !self.reported.is_empty();
+        if new.is_none() && !is_restored {
+            self.due = None;
+            return None;
+        }
+
+        let due = *self.due.get_or_insert(now + SETTLE);
+        if now < due {
+            return None;
+        }
+        self.due = None;
+
         let (reason, note) = match new {
             Some((_, text)) => {
                 ("PathDegraded", format!("{text} (peers affected: {})", self.degraded.len()))
@@ -57,6 +75,7 @@ impl PathEvents {
             None => ("PathRestored", "no path to a peer is degraded any more".to_owned()),
         };
         self.reported = self.degraded.keys().cloned().collect();
+
         Some(Event {
             about: Subject::Node,
             warning: new.is_some(),

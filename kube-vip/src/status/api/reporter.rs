@@ -36,19 +36,30 @@ impl Reporter {
         services: Option<watch::Receiver<Option<Services>>>,
     ) -> Self {
         let node = &manager.node;
-        let writes = manager.services.as_ref().is_some_and(|services| services.writes);
-        let service_labels = services.clone().filter(|_| manager.label_node).map(|services| {
-            let namespace = manager.services.as_ref().and_then(|it| it.namespace.clone());
-            ServiceLabels::start(server.clone(), node, namespace, services)
-        });
-        let services = services.filter(|_| writes);
-        let is_record = manager.services.as_ref().is_some_and(|it| it.metallb.is_some());
+        let settings = manager.services.as_ref();
+
+        let service_labels = match &services {
+            Some(services) if manager.label_node => {
+                let namespace = settings.and_then(|settings| settings.namespace.clone());
+                Some(ServiceLabels::start(server.clone(), node, namespace, services.clone()))
+            }
+            _ => None,
+        };
+        let events = Events::start(server.clone(), node);
+        let label = manager.label_node.then(|| Label::start(server.clone(), node));
+        let statuses = match (services, settings) {
+            (Some(services), Some(settings)) if settings.writes => {
+                let is_record = settings.metallb.is_some();
+                Some(Statuses::start_with(server.clone(), node, services, is_record))
+            }
+            _ => None,
+        };
+
         Self {
-            events: Events::start(server.clone(), node),
-            label: manager.label_node.then(|| Label::start(server.clone(), node)),
+            events,
+            label,
             service_labels,
-            statuses: services
-                .map(|services| Statuses::start_with(server.clone(), node, services, is_record)),
+            statuses,
             event_state: EventState::new(node),
             sessions: SessionEvents::default(),
         }
@@ -66,6 +77,7 @@ impl Reporter {
         if let Some(statuses) = &self.statuses {
             statuses.set(&desired.statuses);
         }
+
         let events = &self.events;
         self.event_state.emit_changes(desired, leaving, Instant::now(), |event| events.tell(event));
     }
@@ -106,6 +118,7 @@ impl Reporter {
                 labels.stop(timeout).await;
             }
         };
+
         tokio::join!(label, service_labels, self.events.stop(timeout));
     }
 }

@@ -11,26 +11,36 @@ use crate::drivers::announce::bgp::SessionReport;
 /// Grace period before a session that was never established is reported as down.
 const FIRST_ATTEMPTS: Duration = Duration::from_secs(3);
 
-/// Whether each session was last reported as established.
 #[derive(Default)]
-pub(super) struct SessionEvents(BTreeMap<String, bool>);
+pub(super) struct SessionEvents {
+    /// Whether each session was last reported as established, by router.
+    reported: BTreeMap<String, bool>,
+}
 
 impl SessionEvents {
     /// Returns an event for each session that went up or down.
     pub(super) fn transition_events(&mut self, reports: &[SessionReport]) -> Vec<Event> {
-        self.0.retain(|router, _| reports.iter().any(|it| it.router == *router));
+        self.reported.retain(|router, _| reports.iter().any(|report| report.router == *router));
+
         let mut events = Vec::new();
         for SessionReport { router, state, since, error, .. } in reports {
-            let (is_up, known) = (*state == State::Established, self.0.get(router).copied());
-            let (reason, note) = match error {
-                _ if known == Some(is_up) => continue,
-                _ if is_up => ("BGPSessionUp", format!("the session with {router} is established")),
-                Some(error) if known.is_some() || since.elapsed() >= FIRST_ATTEMPTS => {
-                    ("BGPSessionDown", format!("no session with {router}: {error}"))
-                }
-                _ => continue,
+            let is_up = *state == State::Established;
+            let was_up = self.reported.get(router).copied();
+            if was_up == Some(is_up) {
+                continue;
+            }
+
+            let (reason, note) = if is_up {
+                ("BGPSessionUp", format!("the session with {router} is established"))
+            } else if let Some(error) = error
+                && (was_up.is_some() || since.elapsed() >= FIRST_ATTEMPTS)
+            {
+                ("BGPSessionDown", format!("no session with {router}: {error}"))
+            } else {
+                continue;
             };
-            self.0.insert(router.clone(), is_up);
+
+            self.reported.insert(router.clone(), is_up);
             events.push(Event {
                 about: Subject::Node,
                 warning: !is_up,

@@ -48,17 +48,19 @@ impl Conflicts {
     /// (`of_ours`) is never answered, because the election settles it.
     pub fn note(&mut self, claim: Claim, of_ours: bool, now: Instant) -> bool {
         self.expire(now);
+
         let address = claim.address;
-        let known = self.claims.len();
+        let has_room = self.claims.len() < MAX_CLAIMS;
         match self.claims.get_mut(&claim) {
-            Some(heard) => heard.last = now,
-            None if known < MAX_CLAIMS => {
+            Some(times) => times.last = now,
+            None if has_room => {
                 self.claims.insert(claim, ClaimTimes { first: now, last: now });
             }
             None => {}
         }
-        let recent = |at: &Instant| now.duration_since(*at) < DEFEND_INTERVAL;
-        if of_ours || self.defended.get(&address).is_some_and(recent) {
+
+        let is_recent = |at: &Instant| now.duration_since(*at) < DEFEND_INTERVAL;
+        if of_ours || self.defended.get(&address).is_some_and(is_recent) {
             return false;
         }
         self.defended.insert(address, now);
@@ -71,11 +73,11 @@ impl Conflicts {
     }
 
     pub(crate) fn recent(&self, now: Instant) -> impl Iterator<Item = (&Claim, &ClaimTimes)> {
-        self.claims.iter().filter(move |(_, heard)| now.duration_since(heard.last) < RETENTION)
+        self.claims.iter().filter(move |(_, times)| now.duration_since(times.last) < RETENTION)
     }
 
     fn expire(&mut self, now: Instant) {
-        self.claims.retain(|_, heard| now.duration_since(heard.last) < RETENTION);
+        self.claims.retain(|_, times| now.duration_since(times.last) < RETENTION);
         self.defended.retain(|_, at| now.duration_since(*at) < DEFEND_INTERVAL);
     }
 }

@@ -45,6 +45,7 @@ impl Owners {
                 self.records.remove(address);
                 continue;
             };
+
             let mut known = self.records.get(address).copied().unwrap_or_default();
             // A period without an owner is not a transition.
             if vip.owner.is_some() && vip.owner != known.owner {
@@ -61,10 +62,14 @@ impl Owners {
                 }
                 known.owner = vip.owner;
             }
+
             let epoch = vip.grant.map(|grant| grant.epoch);
-            known.changes.takeovers += u64::from(epoch.is_some() && epoch != known.epoch);
+            if epoch.is_some() && epoch != known.epoch {
+                known.changes.takeovers += 1;
+            }
             self.records.insert(*address, OwnerRecord { epoch, ..known });
         }
+
         self.vips = vips.clone();
     }
 

@@ -14,10 +14,15 @@ pub(crate) struct PeerMacs(BTreeMap<IpAddr, (Mac, String)>);
 impl PeerMacs {
     pub(crate) fn update(&mut self, hops: &BTreeMap<IpAddr, Hop>, senders: &BTreeMap<Mac, String>) {
         let mut old = std::mem::take(&mut self.0);
-        self.0.extend(hops.iter().filter_map(|(address, hop)| match hop {
-            Hop::Neighbour { mac, .. } => Some((*address, (*mac, senders.get(mac)?.clone()))),
-            _ => old.remove_entry(address),
-        }));
+        for (address, hop) in hops {
+            let peer = match hop {
+                Hop::Neighbour { mac, .. } => senders.get(mac).map(|id| (*mac, id.clone())),
+                _ => old.remove(address),
+            };
+            if let Some(peer) = peer {
+                self.0.insert(*address, peer);
+            }
+        }
     }
 
     pub(crate) fn host(&self, mac: Mac) -> Option<&str> {

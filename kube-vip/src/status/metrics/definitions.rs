@@ -144,7 +144,7 @@ metrics! {
     Started = Gauge "process_start_time_seconds" [],
 }
 
-/// The metrics that are no [`Metric`], because released callers match on all of those.
+/// The following metrics are not variants of [`Metric`], because released callers match on that exhaustively.
 pub(super) const API_OUTAGE: Definition = Definition::new(
     Kind::Gauge,
     "kube_vip_api_outage_seconds",

@@ -17,8 +17,9 @@ use self::definitions::{
 pub use self::definitions::{Definition, Kind, Metric};
 use super::host::ServerReport;
 use super::{
-    BackendState, Condition, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus, QuorumRole,
-    SessionState, Status, XdpMode,
+    BackendState, BackendStatus, Condition, DataPlaneKind, EgressMode, FrontendStatus,
+    HandshakeStatus, ProxyStatus, QuorumRole, RouterStatus, SessionState, Status, UplinkStatus,
+    VipStatus, XdpMode,
 };
 use crate::features;
 
@@ -42,70 +43,25 @@ pub(super) fn render(
 ) -> prometheus::Result<String> {
     let page = Page { registry: Registry::default(), details };
 
-    let mut kinds = BTreeSet::new();
-    for Condition { code, severity, effect, .. } in conditions {
-        kinds.insert([code.name(), severity.name(), effect.name()]);
-    }
-    page.put(CONDITION, kinds.into_iter().map(|labels| (labels, 1.0)))?;
-
-    let node = status.host.as_str();
-    let build = if cfg!(debug_assertions) { "debug" } else { "release" };
-    let (version, commit) = super::version::split(&status.version);
-    page.put(Metric::BuildInfo, [([version, build, node, commit], 1.0)])?;
-    page.put::<0, &str>(Metric::Ready, [([], bool_to_f64(status.ready))])?;
+    condition_kinds(&page, conditions)?;
+    agent(&page, status)?;
     vips(&page, status)?;
     services(&page, status)?;
     routers(&page, status)?;
-    let balances = |kind| status.data_plane.as_ref().is_some_and(|it| it.kind == kind);
-    let counted = !balances(DataPlaneKind::Nftables);
-    frontends(&page, &status.frontends, counted)?;
-    backends(&page, if counted { &status.frontends } else { &[] })?;
-    let count = |reason: &Reason| status.counters.get(reason.name()).copied().unwrap_or(0);
-    let packets = Reason::ALL.iter().map(|reason| ([reason.name()], count(reason) as f64));
-    page.put(Metric::Packets, packets)?;
-    let evicted = status.counters.get(Status::FLOWS_EVICTED).copied().unwrap_or(0);
-    page.put::<0, &str>(definitions::FLOWS_EVICTED, [([], evicted as f64)])?;
-    let uplink = |it: &'_ super::UplinkStatus| {
-        let xdp = match it.xdp {
-            XdpMode::Native => "native",
-            XdpMode::Generic => "generic",
-            XdpMode::Tc => "tc",
-            XdpMode::None => "none",
-        };
-        let egress = match it.egress {
-            EgressMode::Tcx => "tcx",
-            EgressMode::Clsact => "clsact",
-            EgressMode::None => "none",
-        };
-        ([it.name.clone(), xdp.to_owned(), egress.to_owned()], 1.0)
-    };
-    page.put(Metric::Uplink, status.uplinks.iter().map(uplink))?;
-    let kinds = DataPlaneKind::ALL.map(|(name, kind)| ([name], bool_to_f64(balances(kind))));
-    page.put(Metric::DataPlane, kinds)?;
-    let path = |it: &super::PeerStatus| {
-        ([it.id.clone(), it.address.to_string()], bool_to_f64(it.degraded.is_some()))
-    };
-    page.put(Metric::PathDegraded, status.peers.iter().map(path))?;
-    page.put(
-        Metric::VrrpPriority,
-        status.vrrp.iter().map(|it| ([&it.name, &it.interface, &it.state], it.priority.into())),
-    )?;
-    page.put(
-        Metric::TableUsage,
-        status.tables.iter().map(|it| ([&it.name], it.used as f64 / it.capacity as f64)),
-    )?;
-    let problems = features::ALL
-        .iter()
-        .map(|feature| ([feature.name], (feature.diagnose)(status).len() as f64));
-    page.put(FEATURE_PROBLEMS, problems.filter(|(_, count)| *count > 0.0))?;
-    for gauge in features::ALL.iter().flat_map(|feature| (feature.gauges)()) {
-        page.put_series(Definition::of_gauge(gauge), (gauge.series)(status))?;
-    }
+
+    let has_counters = !uses_data_plane(status, DataPlaneKind::Nftables);
+    frontends(&page, &status.frontends, has_counters)?;
+    backends(&page, if has_counters { &status.frontends } else { &[] })?;
+    data_plane(&page, status)?;
+
+    peers(&page, status)?;
+    optional_features(&page, status)?;
     hosts(&page, status)?;
     proxies(&page, &status.proxies)?;
     servers(&page, server_report)?;
     api(&page, status)?;
     process(&page, status)?;
+
     TextEncoder::new().encode_to_string(&page.registry.gather())
 }
 
@@ -126,6 +82,11 @@ impl Page {
         self.put_series(metric.into(), series)
     }
 
+    /// Adds a metric without labels.
+    fn put_value(&self, metric: impl Into<Definition>, value: f64) -> prometheus::Result<()> {
+        self.put::<0, &str>(metric, [([], value)])
+    }
+
     fn put_series<L: AsRef<str>>(
         &self,
         metric: Definition,
@@ -134,6 +95,7 @@ impl Page {
         if !self.details && !metric.is_public {
             return Ok(());
         }
+
         let options = Opts::new(metric.name, metric.help);
         match metric.kind {
             Kind::Counter => {
@@ -156,45 +118,141 @@ impl Page {
     }
 }
 
-fn bool_to_f64(is: bool) -> f64 {
-    f64::from(u8::from(is))
+fn bool_to_f64(value: bool) -> f64 {
+    f64::from(u8::from(value))
+}
+
+fn condition_kinds(page: &Page, conditions: &[Condition]) -> prometheus::Result<()> {
+    let mut kinds = BTreeSet::new();
+    for Condition { code, severity, effect, .. } in conditions {
+        kinds.insert([code.name(), severity.name(), effect.name()]);
+    }
+    page.put(CONDITION, kinds.into_iter().map(|labels| (labels, 1.0)))
+}
+
+fn agent(page: &Page, status: &Status) -> prometheus::Result<()> {
+    let node = status.host.as_str();
+    let build = if cfg!(debug_assertions) { "debug" } else { "release" };
+    let (version, commit) = super::version::split(&status.version);
+
+    page.put(Metric::BuildInfo, [([version, build, node, commit], 1.0)])?;
+    page.put_value(Metric::Ready, bool_to_f64(status.ready))
+}
+
+fn data_plane(page: &Page, status: &Status) -> prometheus::Result<()> {
+    let packets =
+        Reason::ALL.iter().map(|reason| ([reason.name()], counter(status, reason.name())));
+    page.put(Metric::Packets, packets)?;
+    page.put_value(definitions::FLOWS_EVICTED, counter(status, Status::FLOWS_EVICTED))?;
+
+    page.put(Metric::Uplink, status.uplinks.iter().map(|uplink| (uplink_labels(uplink), 1.0)))?;
+
+    let kinds =
+        DataPlaneKind::ALL.map(|(name, kind)| ([name], bool_to_f64(uses_data_plane(status, kind))));
+    page.put(Metric::DataPlane, kinds)?;
+
+    let usage = status
+        .tables
+        .iter()
+        .map(|table| ([&table.name], table.used as f64 / table.capacity as f64));
+    page.put(Metric::TableUsage, usage)
+}
+
+fn uses_data_plane(status: &Status, kind: DataPlaneKind) -> bool {
+    status.data_plane.as_ref().is_some_and(|plane| plane.kind == kind)
+}
+
+fn counter(status: &Status, name: &str) -> f64 {
+    status.counters.get(name).copied().unwrap_or(0) as f64
+}
+
+fn uplink_labels(uplink: &UplinkStatus) -> [&str; 3] {
+    let xdp = match uplink.xdp {
+        XdpMode::Native => "native",
+        XdpMode::Generic => "generic",
+        XdpMode::Tc => "tc",
+        XdpMode::None => "none",
+    };
+    let egress = match uplink.egress {
+        EgressMode::Tcx => "tcx",
+        EgressMode::Clsact => "clsact",
+        EgressMode::None => "none",
+    };
+    [&uplink.name, xdp, egress]
+}
+
+fn peers(page: &Page, status: &Status) -> prometheus::Result<()> {
+    let paths = status.peers.iter().map(|peer| {
+        ([peer.id.clone(), peer.address.to_string()], bool_to_f64(peer.degraded.is_some()))
+    });
+    page.put(Metric::PathDegraded, paths)?;
+
+    let priorities = status
+        .vrrp
+        .iter()
+        .map(|group| ([&group.name, &group.interface, &group.state], f64::from(group.priority)));
+    page.put(Metric::VrrpPriority, priorities)
+}
+
+fn optional_features(page: &Page, status: &Status) -> prometheus::Result<()> {
+    let problems = features::ALL
+        .iter()
+        .map(|feature| ([feature.name], (feature.diagnose)(status).len() as f64));
+    page.put(FEATURE_PROBLEMS, problems.filter(|(_, count)| *count > 0.0))?;
+
+    for gauge in features::ALL.iter().flat_map(|feature| (feature.gauges)()) {
+        page.put_series(Definition::of_gauge(gauge), (gauge.series)(status))?;
+    }
+    Ok(())
 }
 
 fn vips(page: &Page, status: &Status) -> prometheus::Result<()> {
     leases(page, status)?;
-    let vips = || status.vips.iter().map(|vip| (vip.address.to_string(), vip));
-    page.put(Metric::Takeovers, vips().map(|(name, vip)| ([name], vip.takeovers as f64)))?;
-    let elected = vips().filter(|(_, vip)| vip.route.as_ref().is_none_or(|it| !it.everyone));
-    page.put(Metric::Owner, elected.map(|(name, vip)| ([name], bool_to_f64(vip.owned))))?;
+
+    let takeovers = status.vips.iter().map(|vip| ([vip.address.to_string()], vip.takeovers as f64));
+    page.put(Metric::Takeovers, takeovers)?;
+
+    let owners =
+        elected_vips(status).map(|vip| ([vip.address.to_string()], bool_to_f64(vip.owned)));
+    page.put(Metric::Owner, owners)?;
+
     let owned = status.vips.iter().filter(|vip| vip.owned).count();
-    page.put::<0, &str>(Metric::OwnedVips, [([], owned as f64)])?;
-    let remaining = vips().filter_map(|(name, vip)| {
+    page.put_value(Metric::OwnedVips, owned as f64)?;
+
+    let remaining = status.vips.iter().filter_map(|vip| {
         let milliseconds = vip.lease.as_ref()?.remaining_ms?;
-        Some(([name], milliseconds as f64 / 1000.0))
+        Some(([vip.address.to_string()], milliseconds as f64 / 1000.0))
     });
     page.put(Metric::LeaseRemaining, remaining)?;
-    let claims = vips().flat_map(|(name, vip)| {
-        let claim = move |it: &super::ConflictStatus| {
-            ([name.clone(), it.mac.clone(), it.interface.clone()], 1.0)
-        };
-        vip.conflicts.iter().map(claim)
+
+    let conflicts = status.vips.iter().flat_map(|vip| {
+        vip.conflicts.iter().map(move |conflict| {
+            ([vip.address.to_string(), conflict.mac.clone(), conflict.interface.clone()], 1.0)
+        })
     });
-    page.put(Metric::AddressConflict, claims)
+    page.put(Metric::AddressConflict, conflicts)
+}
+
+/// The VIPs that have one owner, unlike those that all hosts announce.
+fn elected_vips(status: &Status) -> impl Iterator<Item = &VipStatus> {
+    status.vips.iter().filter(|vip| vip.route.as_ref().is_none_or(|route| !route.everyone))
 }
 
 /// All VIPs of a Kubernetes Lease have one owner; elsewhere each VIP has a lease of its own.
 fn leases(page: &Page, status: &Status) -> prometheus::Result<()> {
     let mut leases: BTreeMap<String, (bool, u64)> = BTreeMap::new();
-    for vip in status.vips.iter().filter(|vip| vip.route.as_ref().is_none_or(|it| !it.everyone)) {
+    for vip in elected_vips(status) {
         let lease = vip.lease_name.as_ref().and_then(|lease| lease.rsplit('/').next());
         let name = lease.map_or_else(|| vip.address.to_string(), str::to_owned);
         let (owned, transitions) = leases.entry(name).or_default();
         *owned |= vip.owned;
         *transitions = vip.transitions.max(*transitions);
     }
+
     let node = status.host.as_str();
     let owned = leases.iter().map(|(name, (owned, _))| ([node, name], bool_to_f64(*owned)));
     page.put(Metric::IsLeader, owned)?;
+
     let transitions = leases.iter().map(|(name, (_, number))| ([name], *number as f64));
     page.put(Metric::Transitions, transitions)
 }
@@ -207,63 +265,100 @@ fn services(page: &Page, status: &Status) -> prometheus::Result<()> {
     }
     let active = active.into_iter().map(|(namespace, count)| ([namespace], f64::from(count)));
     page.put(Metric::ActiveServices, active)?;
-    let conditions = status.services.iter().flat_map(|service| {
-        let labels = move |it: &super::ServiceProblem| {
-            ([service.namespace.clone(), service.name.clone(), it.reason.clone()], 1.0)
-        };
-        service.troubles.iter().map(labels)
+
+    let problems = status.services.iter().flat_map(|service| {
+        service
+            .troubles
+            .iter()
+            .map(move |problem| ([&service.namespace, &service.name, &problem.reason], 1.0))
     });
-    page.put(Metric::ServiceTrouble, conditions)
+    page.put(Metric::ServiceTrouble, problems)
 }
 
 fn routers(page: &Page, status: &Status) -> prometheus::Result<()> {
-    let routers = status.routing.iter().flat_map(|routing| &routing.routers).map(|it| {
-        (
-            it.address
-                .map_or_else(|| it.name.clone(), |ip| SocketAddr::new(ip, it.port).to_string()),
-            it,
-        )
-    });
-    let states = routers.clone().flat_map(|(peer, it)| {
-        // Spelled as in Go kube-vip's BGP library.
-        let label = |state: SessionState| format!("SESSION_STATE_{}", state.name().to_uppercase());
-        SessionState::ALL
-            .map(|state| ([label(state), peer.clone()], bool_to_f64(state == it.state)))
+    let Some(routing) = &status.routing else { return Ok(()) };
+
+    let states = routing.routers.iter().flat_map(|router| {
+        SessionState::ALL.map(|state| {
+            // Spelled as in Go kube-vip's BGP library.
+            let label = format!("SESSION_STATE_{}", state.name().to_uppercase());
+            ([label, peer_label(router)], bool_to_f64(state == router.state))
+        })
     });
     page.put(Metric::BgpSession, states)?;
-    page.put(Metric::BgpRoutes, routers.clone().map(|(peer, it)| ([peer], it.announced as f64)))?;
-    page.put(
-        Metric::BfdUp,
-        routers.filter_map(|(peer, it)| Some(([peer], bool_to_f64(it.bfd.as_ref()? == "up")))),
-    )
+
+    let routes =
+        routing.routers.iter().map(|router| ([peer_label(router)], router.announced as f64));
+    page.put(Metric::BgpRoutes, routes)?;
+
+    let bfd = routing.routers.iter().filter_map(|router| {
+        let is_up = router.bfd.as_ref()? == "up";
+        Some(([peer_label(router)], bool_to_f64(is_up)))
+    });
+    page.put(Metric::BfdUp, bfd)
 }
 
-fn frontends(page: &Page, frontends: &[FrontendStatus], counted: bool) -> prometheus::Result<()> {
-    let each = |value: fn(&FrontendStatus) -> f64| {
-        frontends.iter().map(move |it| {
-            let (address, port) = (it.address.to_string(), it.port.to_string());
-            ([it.name.clone(), address, port, it.protocol.clone()], value(it))
-        })
-    };
-    page.put(Metric::FrontendPackets, each(|it| it.packets as f64).filter(|_| counted))?;
-    page.put(Metric::FrontendBytes, each(|it| it.bytes as f64).filter(|_| counted))?;
-    page.put(Metric::Backends, each(|it| it.backends.len() as f64))?;
-    let ready = |it: &FrontendStatus| {
-        it.backends.iter().filter(|backend| backend.state == BackendState::Ready).count() as f64
-    };
-    let healthy = |it: &FrontendStatus| {
-        let ready = it.backends.iter().filter(|backend| backend.state == BackendState::Ready);
-        ready.filter(|backend| backend.health.as_ref().is_none_or(|health| health.up)).count()
-            as f64
-    };
-    let failing = |it: &FrontendStatus| {
-        let unready = it.backends.iter().filter(|backend| backend.state == BackendState::NotReady);
-        unready.filter(|backend| backend.connections.problem.is_some()).count() as f64
-    };
-    page.put(BACKENDS_FAILING, each(failing).filter(|(_, count)| *count > 0.0))?;
-    page.put(Metric::BackendsHealthy, each(healthy))?;
-    page.put(Metric::BackendsReady, each(ready))
+fn peer_label(router: &RouterStatus) -> String {
+    match router.address {
+        Some(address) => SocketAddr::new(address, router.port).to_string(),
+        None => router.name.clone(),
+    }
 }
+
+fn frontends(
+    page: &Page,
+    frontends: &[FrontendStatus],
+    has_counters: bool,
+) -> prometheus::Result<()> {
+    if has_counters {
+        page.put(Metric::FrontendPackets, frontend_series(frontends, |frontend| frontend.packets))?;
+        page.put(Metric::FrontendBytes, frontend_series(frontends, |frontend| frontend.bytes))?;
+    }
+
+    page.put(
+        Metric::Backends,
+        frontend_series(frontends, |frontend| frontend.backends.len() as u64),
+    )?;
+
+    let failing = frontend_series(frontends, |frontend| count_backends(frontend, is_failing));
+    page.put(BACKENDS_FAILING, failing.filter(|(_, count)| *count > 0.0))?;
+
+    let healthy = frontend_series(frontends, |frontend| count_backends(frontend, is_healthy));
+    page.put(Metric::BackendsHealthy, healthy)?;
+
+    let ready = frontend_series(frontends, |frontend| count_backends(frontend, is_ready));
+    page.put(Metric::BackendsReady, ready)
+}
+
+fn frontend_series(
+    frontends: &[FrontendStatus],
+    value: fn(&FrontendStatus) -> u64,
+) -> impl Iterator<Item = ([String; 4], f64)> {
+    frontends.iter().map(move |frontend| {
+        let FrontendStatus { name, address, port, protocol, .. } = frontend;
+        let labels = [name.clone(), address.to_string(), port.to_string(), protocol.clone()];
+        (labels, value(frontend) as f64)
+    })
+}
+
+fn count_backends(frontend: &FrontendStatus, is_counted: fn(&BackendStatus) -> bool) -> u64 {
+    frontend.backends.iter().filter(|backend| is_counted(backend)).count() as u64
+}
+
+fn is_ready(backend: &BackendStatus) -> bool {
+    backend.state == BackendState::Ready
+}
+
+fn is_healthy(backend: &BackendStatus) -> bool {
+    is_ready(backend) && backend.health.as_ref().is_none_or(|health| health.up)
+}
+
+fn is_failing(backend: &BackendStatus) -> bool {
+    !is_ready(backend) && backend.connections.problem.is_some()
+}
+
+/// Backends by address and protocol.
+type Backends<'a> = BTreeMap<[String; 2], &'a BackendStatus>;
 
 fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()> {
     // A backend shared by several frontends is counted once.
@@ -274,16 +369,11 @@ fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()>
             backends.insert([name, frontend.protocol.clone()], backend);
         }
     }
-    let each = |value: fn(&super::BackendStatus) -> u64| {
-        backends.iter().map(move |([name, protocol], it)| {
-            let node = it.node.as_deref().unwrap_or_default();
-            ([name.as_str(), protocol.as_str(), node], value(it) as f64)
-        })
-    };
-    let handshakes = backends.iter().flat_map(|([name, protocol], it)| {
-        let node = it.node.as_deref().unwrap_or_default();
+
+    let handshakes = backends.iter().flat_map(|([name, protocol], backend)| {
+        let node = backend.node.as_deref().unwrap_or_default();
         let outcomes =
-            it.connections.handshakes.into_iter().flat_map(super::HandshakeStatus::outcomes);
+            backend.connections.handshakes.into_iter().flat_map(HandshakeStatus::outcomes);
         outcomes
             .map(move |(outcome, count)| ([name.as_str(), protocol, node, outcome], count as f64))
     });
@@ -295,10 +385,20 @@ fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()>
     });
     page.put(REFUSALS_WITHHELD, withheld)?;
 
-    page.put(Metric::BackendPackets, each(|it| it.packets))?;
-    page.put(Metric::BackendBytes, each(|it| it.bytes))?;
-    page.put(Metric::ReplyPackets, each(|it| it.reply_packets))?;
-    page.put(Metric::ReplyBytes, each(|it| it.reply_bytes))
+    page.put(Metric::BackendPackets, backend_series(&backends, |backend| backend.packets))?;
+    page.put(Metric::BackendBytes, backend_series(&backends, |backend| backend.bytes))?;
+    page.put(Metric::ReplyPackets, backend_series(&backends, |backend| backend.reply_packets))?;
+    page.put(Metric::ReplyBytes, backend_series(&backends, |backend| backend.reply_bytes))
+}
+
+fn backend_series<'a>(
+    backends: &'a Backends<'a>,
+    value: fn(&BackendStatus) -> u64,
+) -> impl Iterator<Item = ([&'a str; 3], f64)> {
+    backends.iter().map(move |([name, protocol], backend)| {
+        let node = backend.node.as_deref().unwrap_or_default();
+        ([name.as_str(), protocol.as_str(), node], value(backend) as f64)
+    })
 }
 
 fn hosts(page: &Page, status: &Status) -> prometheus::Result<()> {
@@ -311,25 +411,33 @@ fn hosts(page: &Page, status: &Status) -> prometheus::Result<()> {
         ];
         let roles = roles.map(|(name, role)| ([name], bool_to_f64(role == quorum.role)));
         page.put(Metric::QuorumRole, roles)?;
-        page.put::<0, &str>(Metric::QuorumTerm, [([], quorum.term as f64)])?;
+        page.put_value(Metric::QuorumTerm, quorum.term as f64)?;
     }
-    let hosts = || status.replication.iter().flat_map(|it| &it.hosts);
-    let lag = hosts().map(|host| ([host.id.as_str()], host.lag_ms as f64 / 1000.0));
-    page.put(Metric::ReplicationLag, lag)?;
-    let reached = hosts().map(|host| ([host.id.as_str()], bool_to_f64(host.reached)));
-    page.put(Metric::ReplicationReached, reached)
+
+    if let Some(replication) = &status.replication {
+        let lag = replication.hosts.iter().map(|host| ([&host.id], host.lag_ms as f64 / 1000.0));
+        page.put(Metric::ReplicationLag, lag)?;
+
+        let reached = replication.hosts.iter().map(|host| ([&host.id], bool_to_f64(host.reached)));
+        page.put(Metric::ReplicationReached, reached)?;
+    }
+    Ok(())
 }
 
 fn proxies(page: &Page, proxies: &[ProxyStatus]) -> prometheus::Result<()> {
-    let each = |value: fn(&ProxyStatus) -> u64| {
-        proxies.iter().map(move |it| {
-            let address = SocketAddr::new(it.address, it.port).to_string();
-            ([it.name.clone(), address], value(it) as f64)
-        })
-    };
-    page.put(Metric::ProxyConnections, each(|it| it.connections))?;
-    page.put(Metric::ProxyRequests, each(|it| it.requests))?;
-    page.put(Metric::ProxyFailed, each(|it| it.failed))
+    page.put(Metric::ProxyConnections, proxy_series(proxies, |proxy| proxy.connections))?;
+    page.put(Metric::ProxyRequests, proxy_series(proxies, |proxy| proxy.requests))?;
+    page.put(Metric::ProxyFailed, proxy_series(proxies, |proxy| proxy.failed))
+}
+
+fn proxy_series(
+    proxies: &[ProxyStatus],
+    value: fn(&ProxyStatus) -> u64,
+) -> impl Iterator<Item = ([String; 2], f64)> {
+    proxies.iter().map(move |proxy| {
+        let address = SocketAddr::new(proxy.address, proxy.port).to_string();
+        ([proxy.name.clone(), address], value(proxy) as f64)
+    })
 }
 
 fn servers(page: &Page, report: &ServerReport) -> prometheus::Result<()> {
@@ -351,27 +459,27 @@ fn servers(page: &Page, report: &ServerReport) -> prometheus::Result<()> {
     let queued = report.queued.iter().map(|(name, count)| ([name], *count as f64));
     page.put(definitions::PROXY_QUEUED, queued)?;
 
-    let lost = (!report.queued.is_empty()).then_some(([], report.lost_log_lines as f64));
-    page.put::<0, &str>(definitions::LOST_LOG_LINES, lost)
+    if !report.queued.is_empty() {
+        page.put_value(definitions::LOST_LOG_LINES, report.lost_log_lines as f64)?;
+    }
+    Ok(())
 }
 
 fn api(page: &Page, status: &Status) -> prometheus::Result<()> {
-    let requests = status.kubernetes.iter().flat_map(|kubernetes| &kubernetes.requests);
-    let series = requests.map(|it| {
-        let code = it.code.map_or_else(|| "none".to_owned(), |code| code.to_string());
-        ([it.verb.clone(), it.resource.clone(), code], it.count as f64)
+    let Some(kubernetes) = &status.kubernetes else { return Ok(()) };
+
+    let requests = kubernetes.requests.iter().map(|request| {
+        let code = request.code.map_or_else(|| "none".to_owned(), |code| code.to_string());
+        ([request.verb.clone(), request.resource.clone(), code], request.count as f64)
     });
-    page.put(Metric::ApiRequests, series)?;
-    if let Some(outage) = status.kubernetes.as_ref().map(|it| &it.outage) {
-        let seconds = outage.seconds.unwrap_or(0) as f64;
-        page.put::<0, &str>(API_OUTAGE, [([], seconds)])?;
-        page.put::<0, &str>(KEPT_LEASES, [([], outage.kept_leases as f64)])?;
-    }
-    let watches = status.kubernetes.iter().flat_map(|it| &it.watches);
-    page.put(
-        Metric::ApiWatchStale,
-        watches.map(|it| ([it.resource.clone()], it.stale_seconds as f64)),
-    )
+    page.put(Metric::ApiRequests, requests)?;
+
+    page.put_value(API_OUTAGE, kubernetes.outage.seconds.unwrap_or(0) as f64)?;
+    page.put_value(KEPT_LEASES, kubernetes.outage.kept_leases as f64)?;
+
+    let watches =
+        kubernetes.watches.iter().map(|watch| ([&watch.resource], watch.stale_seconds as f64));
+    page.put(Metric::ApiWatchStale, watches)
 }
 
 /// Adds the standard Prometheus process metrics, which Go kube-vip also exports.
@@ -385,7 +493,7 @@ fn process(page: &Page, status: &Status) -> prometheus::Result<()> {
         (Metric::MostFiles, process.most_files as f64),
         (Metric::Started, process.started),
     ] {
-        page.put::<0, &str>(metric, [([], value)])?;
+        page.put_value(metric, value)?;
     }
     Ok(())
 }

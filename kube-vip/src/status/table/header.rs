@@ -15,55 +15,26 @@ pub(super) fn write(out: &mut String, status: &Status, style: Style) {
     let state = if status.ready { ready("ready") } else { not_ready("not ready") };
     let state = state.paint(style);
     let _ = writeln!(out, "{host}: {state} (instance {instance}, pid {pid}, version {version})");
-    let mut known_reason = None;
-    if let Some(data_plane) = &status.data_plane {
-        balancer(out, data_plane);
-        known_reason = data_plane.reason.as_deref();
+
+    if let Some(status) = &status.data_plane {
+        data_plane(out, status);
     }
-    // Do not repeat the data plane's reason on every line.
-    let reason =
-        |reason: &'_ Option<String>| reason.clone().filter(|it| Some(&**it) != known_reason);
-    for uplink in &status.uplinks {
-        let xdp = match uplink.xdp {
-            XdpMode::Native => "native XDP",
-            XdpMode::Generic => "generic XDP",
-            XdpMode::Tc => "TC ingress",
-            XdpMode::None => "no XDP",
-        };
-        let summary = format!("{xdp}, {}", egress(uplink.egress));
-        interface(out, &uplink.name, &summary, reason(&uplink.reason).as_deref());
+    hooks(out, status);
+    if let Some(status) = &status.kubernetes {
+        kubernetes(out, status);
     }
-    if let Some(FenceStatus { strength, reason }) = &status.fence {
-        interface(out, "fence", fence(*strength), reason.as_deref());
+    if let Some(status) = &status.quorum {
+        quorum(out, status, style);
     }
-    for device in &status.reply_devices {
-        let summary = format!("replies only, {}", egress(device.egress));
-        interface(out, &device.name, &summary, reason(&device.reason).as_deref());
-    }
-    clients(
-        out,
-        &ClientsStatus { reason: reason(&status.clients.reason), ..status.clients.clone() },
-    );
-    if let Some(KubernetesStatus { server, lease, outage, .. }) = &status.kubernetes {
-        let lease = lease.as_ref().map(|lease| format!(", Lease {lease}")).unwrap_or_default();
-        let server = server.as_deref().unwrap_or("API server address unknown");
-        let _ = writeln!(out, "Kubernetes: {server}{lease}");
-        let plan = || Some(format!("without the API server, {}", outage.effect()?));
-        if let Some(line) = outage.summary().or_else(plan) {
-            let reason = outage.reason.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
-            let _ = writeln!(out, "{line}{reason}");
-        }
-        failover_delays(out, &outage.failover_delays);
-    }
-    if let Some(agreed) = &status.quorum {
-        out.push_str(&quorum(agreed, style));
-    }
-    let has_flows = status.data_plane.as_ref().is_none_or(|it| it.kind == DataPlaneKind::Programs);
-    if let Some(progress) =
-        status.replication.as_ref().filter(|it| has_flows || it.trouble.is_some())
+
+    let has_flows =
+        status.data_plane.as_ref().is_none_or(|plane| plane.kind == DataPlaneKind::Programs);
+    if let Some(progress) = &status.replication
+        && (has_flows || progress.trouble.is_some())
     {
         replication(out, progress, style);
     }
+
     if let Some(reason) = &status.config.refused {
         let refused = not_ready("refused").paint(style);
         let _ = writeln!(out, "configuration {} {refused}: {reason}", status.config.path);
@@ -71,14 +42,55 @@ pub(super) fn write(out: &mut String, status: &Status, style: Style) {
     out.push('\n');
 }
 
+/// Renders a line for each interface, the fence and the local clients.
+fn hooks(out: &mut String, status: &Status) {
+    for uplink in &status.uplinks {
+        let summary = format!("{}, {}", ingress(uplink.xdp), egress(uplink.egress));
+        line(out, &uplink.name, &summary, own_reason(status, uplink.reason.as_deref()));
+    }
+
+    if let Some(FenceStatus { strength, reason }) = &status.fence {
+        line(out, "fence", fence(*strength), reason.as_deref());
+    }
+
+    for device in &status.reply_devices {
+        let summary = format!("replies only, {}", egress(device.egress));
+        line(out, &device.name, &summary, own_reason(status, device.reason.as_deref()));
+    }
+
+    let reason = own_reason(status, status.clients.reason.as_deref());
+    line(out, "clients on this host", clients_path(&status.clients), reason);
+}
+
+/// Omits the data plane's reason, which would repeat on every line.
+fn own_reason<'a>(status: &Status, reason: Option<&'a str>) -> Option<&'a str> {
+    let data_plane_reason = status.data_plane.as_ref().and_then(|plane| plane.reason.as_deref());
+    if reason == data_plane_reason { None } else { reason }
+}
+
+fn kubernetes(out: &mut String, KubernetesStatus { server, lease, outage, .. }: &KubernetesStatus) {
+    let lease = lease.as_ref().map(|lease| format!(", Lease {lease}")).unwrap_or_default();
+    let server = server.as_deref().unwrap_or("API server address unknown");
+    let _ = writeln!(out, "Kubernetes: {server}{lease}");
+
+    let reason = outage.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+    if let Some(summary) = outage.summary() {
+        let _ = writeln!(out, "{summary}{reason}");
+    } else if let Some(effect) = outage.effect() {
+        let _ = writeln!(out, "without the API server, {effect}{reason}");
+    }
+
+    failover_delays(out, &outage.failover_delays);
+}
+
 /// Describes the data plane, unless it is eBPF.
-fn balancer(out: &mut String, DataPlaneStatus { kind, reason, remedy }: &DataPlaneStatus) {
+fn data_plane(out: &mut String, DataPlaneStatus { kind, reason, remedy }: &DataPlaneStatus) {
     let summary = match kind {
         DataPlaneKind::Programs => return,
         DataPlaneKind::Nftables => "nftables NAT",
         DataPlaneKind::None => "no load balancing",
     };
-    interface(out, "data plane", summary, reason.as_deref());
+    line(out, "data plane", summary, reason.as_deref());
     if let Some(remedy) = remedy {
         let _ = writeln!(out, "data plane: to enable eBPF, {remedy}");
     }
@@ -94,7 +106,7 @@ fn fence(strength: FenceStrength) -> &'static str {
     }
 }
 
-fn interface(out: &mut String, name: &str, summary: &str, reason: Option<&str>) {
+fn line(out: &mut String, name: &str, summary: &str, reason: Option<&str>) {
     let _ = write!(out, "{name}: {summary}");
     if let Some(reason) = reason {
         let _ = write!(out, " ({reason})");
@@ -102,93 +114,77 @@ fn interface(out: &mut String, name: &str, summary: &str, reason: Option<&str>) 
     out.push('\n');
 }
 
-fn clients(out: &mut String, clients: &ClientsStatus) {
-    let way = match (clients.way, clients.processes.as_str()) {
+fn clients_path(clients: &ClientsStatus) -> &'static str {
+    match (clients.way, clients.processes.as_str()) {
         (ClientsPath::Led, "all") => "redirected to backends, in all network namespaces",
         (ClientsPath::Led, _) => "redirected to backends",
         (ClientsPath::Owner, _) => "through the owner",
-    };
-    let _ = write!(out, "clients on this host: {way}");
-    if let Some(reason) = &clients.reason {
-        let _ = write!(out, " ({reason})");
     }
-    out.push('\n');
 }
 
 /// Renders a line with the leader and members, then a line for each problem.
-fn quorum(quorum: &QuorumStatus, style: Style) -> String {
-    let QuorumStatus {
-        role,
-        leader,
-        hosts,
-        changing,
-        differing,
-        strangers,
-        trouble: condition,
-        ..
-    } = quorum;
-    let summary = match role {
+fn quorum(out: &mut String, quorum: &QuorumStatus, style: Style) {
+    let summary = match quorum.role {
         QuorumRole::Leader => "this host is the leader".to_owned(),
         QuorumRole::Outside => not_ready("this host is not a member yet").paint(style),
-        QuorumRole::Learner | QuorumRole::Voter => match leader {
+        QuorumRole::Learner | QuorumRole::Voter => match &quorum.leader {
             Some(leader) => format!("leader {leader}"),
             None => not_ready("no leader").paint(style),
         },
     };
-    let mut text = format!("quorum: {summary}");
-    let named = |is_selected: &dyn Fn(&&QuorumHostStatus) -> bool| -> Vec<&str> {
-        hosts.iter().filter(is_selected).map(|host| host.id.as_str()).collect()
-    };
-    let voters = named(&|host| matches!(host.role, QuorumRole::Voter | QuorumRole::Leader));
-    let learners = named(&|host| host.role == QuorumRole::Learner);
-    let drained = named(&|host| host.drained);
-    for (hosts, what) in [
-        (voters, "voters"),
-        (learners, "learners"),
-        (named(&|host| host.witness), "witness"),
-        (drained, "drained"),
-    ] {
-        if !hosts.is_empty() {
-            let _ = write!(text, "; {what} {}", hosts.join(" "));
-        }
+    let _ = write!(out, "quorum: {summary}");
+
+    members(out, quorum, "voters", |host| {
+        matches!(host.role, QuorumRole::Voter | QuorumRole::Leader)
+    });
+    members(out, quorum, "learners", |host| host.role == QuorumRole::Learner);
+    members(out, quorum, "witness", |host| host.witness);
+    members(out, quorum, "drained", |host| host.drained);
+    if quorum.changing {
+        out.push_str("; membership change in progress");
     }
-    if *changing {
-        text.push_str("; membership change in progress");
+    out.push('\n');
+
+    if !quorum.differing.is_empty() {
+        let vips: Vec<_> = quorum.differing.iter().map(ToString::to_string).collect();
+        let _ = writeln!(out, "quorum: VIPs not configured on all hosts: {}", vips.join(", "));
     }
-    text.push('\n');
-    if !differing.is_empty() {
-        let all: Vec<_> = differing.iter().map(ToString::to_string).collect();
-        let _ = writeln!(text, "quorum: VIPs not configured on all hosts: {}", all.join(", "));
+    if !quorum.strangers.is_empty() {
+        let hosts = quorum.strangers.join(", ");
+        let _ = writeln!(out, "quorum: {hosts}: membership differs from this host's configuration");
     }
-    if !strangers.is_empty() {
-        let all = strangers.join(", ");
-        let _ = writeln!(text, "quorum: {all}: membership differs from this host's configuration");
+    if let Some(error) = &quorum.trouble {
+        let _ = writeln!(out, "quorum: {}", not_ready(error).paint(style));
     }
-    if let Some(condition) = condition {
-        let _ = writeln!(text, "quorum: {}", not_ready(condition).paint(style));
+}
+
+/// Appends `label` and the IDs of the selected hosts, if there are any.
+fn members(
+    out: &mut String,
+    quorum: &QuorumStatus,
+    label: &str,
+    is_selected: fn(&QuorumHostStatus) -> bool,
+) {
+    let hosts = quorum.hosts.iter().filter(|host| is_selected(host));
+    let ids: Vec<_> = hosts.map(|host| host.id.as_str()).collect();
+    if !ids.is_empty() {
+        let _ = write!(out, "; {label} {}", ids.join(" "));
     }
-    text
 }
 
 /// Renders the flow replication lag for each peer.
 fn replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
-    if let Some(condition) = &progress.trouble {
+    const MAX_HOSTS: usize = 10;
+
+    if let Some(error) = &progress.trouble {
         let state = not_ready("unavailable").paint(style);
-        let _ = writeln!(out, "flow replication: {state}: {condition}");
+        let _ = writeln!(out, "flow replication: {state}: {error}");
         return;
     }
     if progress.hosts.is_empty() {
         return;
     }
-    let of = |host: &ReplicationHostStatus| {
-        let ReplicationHostStatus { id, reached, behind, lag_ms, .. } = host;
-        match (reached, behind) {
-            (false, _) => not_ready(&format!("{id} unreachable")).paint(style),
-            (true, 0) => format!("{id} within {lag_ms} ms"),
-            (true, behind) => format!("{id} {behind} behind, {lag_ms} ms"),
-        }
-    };
-    const MAX_HOSTS: usize = 10;
+
     let mut hosts: Vec<_> = progress.hosts.iter().collect();
     let mut others = None;
     if hosts.len() > MAX_HOSTS && !style.wide {
@@ -200,8 +196,28 @@ fn replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
             _ => format!("and {} more, of which {unreachable} unreachable", rest.len()),
         });
     }
-    let hosts: Vec<_> = hosts.into_iter().map(of).chain(others).collect();
+
+    let hosts: Vec<_> =
+        hosts.into_iter().map(|host| replication_lag(host, style)).chain(others).collect();
     let _ = writeln!(out, "flow replication: {}", hosts.join(", "));
+}
+
+fn replication_lag(host: &ReplicationHostStatus, style: Style) -> String {
+    let ReplicationHostStatus { id, reached, behind, lag_ms, .. } = host;
+    match (reached, behind) {
+        (false, _) => not_ready(&format!("{id} unreachable")).paint(style),
+        (true, 0) => format!("{id} within {lag_ms} ms"),
+        (true, behind) => format!("{id} {behind} behind, {lag_ms} ms"),
+    }
+}
+
+fn ingress(mode: XdpMode) -> &'static str {
+    match mode {
+        XdpMode::Native => "native XDP",
+        XdpMode::Generic => "generic XDP",
+        XdpMode::Tc => "TC ingress",
+        XdpMode::None => "no XDP",
+    }
 }
 
 fn egress(mode: EgressMode) -> &'static str {

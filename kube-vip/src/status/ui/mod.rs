@@ -43,11 +43,12 @@ pub(super) fn file(path: &str) -> Option<(&'static str, &'static str)> {
 
 /// Accepts only addresses and `localhost`. Any other name could have been rebound to this host by a web site.
 pub(super) fn has_safe_host(headers: &HeaderMap) -> bool {
-    let authority = headers.get(HOST).and_then(|it| Authority::try_from(it.as_bytes()).ok());
-    authority.is_some_and(|it| {
-        it.host().eq_ignore_ascii_case("localhost")
-            || it.host().trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-    })
+    let Some(header) = headers.get(HOST) else { return false };
+    let Ok(authority) = Authority::try_from(header.as_bytes()) else { return false };
+
+    let host = authority.host();
+    host.eq_ignore_ascii_case("localhost")
+        || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
 pub(super) fn protect(headers: &mut HeaderMap) {
