@@ -9,6 +9,7 @@ use crate::settings::takes_next;
 pub(super) fn arrange(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut words = words.into_iter();
     let mut arranged: Vec<OsString> = words.next().into_iter().collect();
+
     let mut early = Vec::new();
     while let Some(word) = words.next() {
         let Some(takes_next) = word.to_str().and_then(takes_next) else {
@@ -20,16 +21,20 @@ pub(super) fn arrange(words: impl IntoIterator<Item = OsString>) -> Vec<OsString
             early.extend(words.next());
         }
     }
+
     arranged.extend(words);
     arranged.extend(early);
-    let starts_with =
-        |word: &OsString, prefix: &str| word.as_encoded_bytes().starts_with(prefix.as_bytes());
+
     if arranged.get(1).is_some_and(|word| starts_with(word, "-"))
         && arranged.iter().any(|word| starts_with(word, "--services-configmap"))
     {
         arranged.insert(1, "keepalived-vip".into());
     }
     arranged
+}
+
+fn starts_with(word: &OsString, prefix: &str) -> bool {
+    word.as_encoded_bytes().starts_with(prefix.as_bytes())
 }
 
 #[cfg(test)]

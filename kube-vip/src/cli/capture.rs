@@ -57,12 +57,16 @@ impl CaptureCommand {
     pub(super) fn run(self) -> Result<()> {
         let instance = self.instance.name(&run_dir());
         explain::ensure_ebpf(&status::fetch_brief(&run_dir(), &instance)?.status)?;
-        if let Some(path) = self.write.as_ref().filter(|it| it.as_os_str() != "-") {
+
+        if let Some(path) = &self.write
+            && path.as_os_str() != "-"
+        {
             let file =
                 File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
             let mut file = file.with_context(|| format!("failed to create {}", path.display()))?;
             return runtime::run(self.capture(&instance, &mut file));
         }
+
         ensure!(
             self.write.is_none() || !std::io::stdout().is_terminal(),
             "pcapng is binary; redirect the output or name a file"
@@ -71,20 +75,20 @@ impl CaptureCommand {
     }
 
     async fn capture(&self, instance: &str, out: &mut dyn Write) -> Result<()> {
-        let mut write = |bytes: Vec<u8>| {
-            out.write_all(&bytes).and_then(|()| out.flush()).context("failed to write the capture")
-        };
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut capture = Capture::start(instance, self.addresses.first().copied())?;
         let booted = UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()
             .saturating_sub(Duration::from_nanos(boot_time()));
+
         if self.write.is_some() {
-            write(pcapng::header())?;
+            write(out, &pcapng::header())?;
         }
         output::note(&format!("capturing up to {} packets for {} s", self.count, self.seconds));
-        let (mut renewal, mut count) = (interval(RENEW_INTERVAL), 0);
+
+        let mut count = 0;
+        let mut renewal = interval(RENEW_INTERVAL);
         let mut end = std::pin::pin!(sleep(Duration::from_secs(self.seconds.into())));
         while count < self.count {
             let packet = tokio::select! {
@@ -97,38 +101,52 @@ impl CaptureCommand {
                 packet = capture.next() => packet?,
             };
             if let Some(record) = self.format(&packet, booted + Duration::from_nanos(packet.time)) {
-                write(record)?;
+                write(out, &record)?;
                 count += 1;
             }
         }
+
         output::note(&format!("{count} captured, {} lost to a full buffer", capture.lost()?));
         Ok(())
     }
 
     /// Returns `None` if the packet does not match.
     fn format(&self, packet: &CapturedPacket, time: Duration) -> Option<Vec<u8>> {
-        let decoded =
-            Some(Decoded::new(packet)).filter(|it| it.matches(&self.addresses, self.port))?;
+        let decoded = Decoded::new(packet);
+        if !decoded.matches(&self.addresses, self.port) {
+            return None;
+        }
+
         let interface =
             interface_name(packet.ifindex).unwrap_or_else(|| packet.ifindex.to_string());
-        let (frame, verdict, seconds) = (&packet.frames[0], decoded.verdict(), time.as_secs());
+        let frame = &packet.frames[0];
+        let verdict = decoded.verdict();
         if self.write.is_some() {
             return Some(pcapng::packet(time, frame, &format!("{interface}: {verdict}")));
         }
-        let clock = format!(
-            "{:02}:{:02}:{:02}.{:06}",
-            seconds / 3600 % 24,
-            seconds / 60 % 60,
-            seconds % 60,
-            time.subsec_micros()
+
+        let clock = time_of_day(time);
+        let line = format!(
+            "{clock} {interface} {}, {} bytes: {verdict}\n",
+            decoded.headers(),
+            frame.length
         );
-        Some(
-            format!(
-                "{clock} {interface} {}, {} bytes: {verdict}\n",
-                decoded.headers(),
-                frame.length
-            )
-            .into_bytes(),
-        )
+        Some(line.into_bytes())
     }
+}
+
+fn write(out: &mut dyn Write, bytes: &[u8]) -> Result<()> {
+    out.write_all(bytes).and_then(|()| out.flush()).context("failed to write the capture")
+}
+
+/// `time` is since the Unix epoch.
+fn time_of_day(time: Duration) -> String {
+    let seconds = time.as_secs();
+    format!(
+        "{:02}:{:02}:{:02}.{:06}",
+        seconds / 3600 % 24,
+        seconds / 60 % 60,
+        seconds % 60,
+        time.subsec_micros()
+    )
 }

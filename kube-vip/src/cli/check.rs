@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::anyhow;
 use kube_vip_base::name_service;
 use serde_json::{Map, Value, json};
 
@@ -61,11 +60,14 @@ impl Check {
         if let Some(path) = &self.file {
             return check_file(path, self.output);
         }
+
         let mut settings = settings::load(&self.flags);
         let mut notices = Vec::new();
+
         // Legacy manifests use `start`, which implies the control plane.
         if settings.is_on("vip_leaderelection")
-            && ["cp_enable", "svc_enable"].iter().all(|it| !settings.is_on(it))
+            && !settings.is_on("cp_enable")
+            && !settings.is_on("svc_enable")
         {
             let mut flags = self.flags.clone();
             flags.0.push(("controlplane".to_owned(), "true".to_owned()));
@@ -75,36 +77,40 @@ impl Check {
                     .to_owned(),
             );
         }
+
         notices.extend(settings.notices.iter().cloned().chain(settings.without_effect()));
         notices.extend(missing_interfaces(&settings));
         let problems = settings.manager().err().unwrap_or_default();
+        let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
+
         output::print(match self.output {
             Format::Table => {
                 let mut text = table(&settings, self.all, output::style());
-                notices.iter().for_each(|notice| text += &format!("{notice}\n"));
+                for notice in &notices {
+                    text.push_str(notice);
+                    text.push('\n');
+                }
                 text
             }
-            format => {
-                let problems: Vec<String> = problems.iter().map(ToString::to_string).collect();
-                let all = json!({
-                    "settings": values(&settings),
-                    "notices": notices,
-                    "problems": problems,
-                });
-                match format {
-                    Format::Yaml => crate::manifest::to_yaml(&[all]),
-                    _ => format!("{all:#}\n"),
-                }
-            }
+            Format::Json => format!("{:#}\n", report(&settings, &notices, &problems)),
+            Format::Yaml => crate::manifest::to_yaml(&[report(&settings, &notices, &problems)]),
         })?;
-        if problems.is_empty() {
-            return Ok(());
-        }
-        Err(output::print_all_but_last(problems.iter().map(|problem| anyhow!("{problem}"))))
+        ensure_no_problems(problems)
     }
 }
 
-/// No error, because manifests are usually checked on another machine.
+fn report(settings: &Settings, notices: &[String], problems: &[String]) -> Value {
+    json!({ "settings": values(settings), "notices": notices, "problems": problems })
+}
+
+fn ensure_no_problems(problems: Vec<String>) -> anyhow::Result<()> {
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(output::print_all_but_last(problems.into_iter().map(anyhow::Error::msg)))
+}
+
+/// A missing interface is no error, because manifests are usually checked on another machine.
 fn missing_interfaces(settings: &Settings) -> impl Iterator<Item = String> {
     ["vip_interface", "vip_servicesinterface"].into_iter().filter_map(|setting| {
         let name = settings.text(setting);
@@ -121,23 +127,31 @@ fn missing_interfaces(settings: &Settings) -> impl Iterator<Item = String> {
 
 /// A name that does not resolve is no error, since the agent goes on trying.
 fn file_notices(config: &Config) -> Vec<String> {
-    let names =
-        config.features.host.balancers.values().flat_map(|it| &it.names).map(|it| &*it.name);
-    let unresolved = BTreeSet::from_iter(names).into_iter().filter_map(|name| {
-        let error = name_service::host_addresses(name).err()?;
-        Some(format!("backend {name}: {error}; it is not used until it resolves"))
-    });
-    config.notices.iter().cloned().chain(unresolved).collect()
+    let mut names = BTreeSet::new();
+    for balancer in config.features.host.balancers.values() {
+        names.extend(balancer.names.iter().map(|backend| &*backend.name));
+    }
+
+    let mut notices = config.notices.clone();
+    for name in names {
+        if let Err(error) = name_service::host_addresses(name) {
+            notices.push(format!("backend {name}: {error}; it is not used until it resolves"));
+        }
+    }
+    notices
 }
 
 fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
     let mut given = Overrides::default();
     given.add_variables(|name| std::env::var(name).ok());
     let origin = sources::file::Origin { file: Some(path.to_owned()), given };
-    let (config, name) = (origin.load(), origin.name());
+    let config = origin.load();
+    let name = origin.name();
+
     let mut notices = config.as_ref().map(file_notices).unwrap_or_default();
-    let result =
-        config.map_err(anyhow::Error::from).and_then(|it| runtime::run(agent::check_file(it)));
+    let result = config
+        .map_err(anyhow::Error::from)
+        .and_then(|config| runtime::run(agent::check_file(config)));
     let problems = match result.map_err(anyhow::Error::downcast::<ConfigError>) {
         Ok(warnings) => {
             notices.extend(warnings);
@@ -146,24 +160,23 @@ fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
         Err(Ok(error)) => error
             .problems()
             .iter()
-            .map(|it| ConfigError::new(&name, vec![it.clone()]).to_string())
+            .map(|problem| ConfigError::new(&name, vec![problem.clone()]).to_string())
             .collect(),
         Err(Err(error)) => vec![format!("{error:#}")],
     };
+
     let report = json!({ "notices": notices, "problems": problems });
     output::print(match format {
         Format::Json => format!("{report:#}\n"),
         Format::Yaml => crate::manifest::to_yaml(&[report]),
         Format::Table => {
-            notices.iter().for_each(|notice| output::warning(notice));
+            for notice in &notices {
+                output::warning(notice);
+            }
             if problems.is_empty() { format!("{name} is valid\n") } else { String::new() }
         }
     })?;
-    if problems.is_empty() {
-        Ok(())
-    } else {
-        Err(output::print_all_but_last(problems.into_iter().map(anyhow::Error::msg)))
-    }
+    ensure_no_problems(problems)
 }
 
 fn table(settings: &Settings, all: bool, style: Style) -> String {
@@ -175,25 +188,34 @@ fn table(settings: &Settings, all: bool, style: Style) -> String {
             table.row([value.setting.name, text, &value.source()].map(Cell::plain));
         }
     }
+
     let mut text = String::new();
     table.print(&mut text, style);
     text
 }
 
 fn values(settings: &Settings) -> Map<String, Value> {
-    let one = |value: &settings::Value| {
-        let text = value.text.as_str();
-        let typed = match value.setting.kind {
-            _ if value.setting.secret && !text.is_empty() => json!(SECRET),
-            Kind::Bool | Kind::Number(..) | Kind::Object => {
-                serde_json::from_str(text).unwrap_or(Value::Null)
-            }
-            Kind::List => crate::text::words::list(text).collect(),
-            Kind::Text | Kind::Word(_) | Kind::Duration => json!(text),
-        };
-        (value.setting.name.to_owned(), json!({ "value": typed, "from": value.source() }))
-    };
-    settings.values().iter().map(one).collect()
+    let mut values = Map::new();
+    for value in settings.values() {
+        let entry = json!({ "value": typed_value(value), "from": value.source() });
+        values.insert(value.setting.name.to_owned(), entry);
+    }
+    values
+}
+
+fn typed_value(value: &settings::Value) -> Value {
+    let text = value.text.as_str();
+    if value.setting.secret && !text.is_empty() {
+        return json!(SECRET);
+    }
+
+    match value.setting.kind {
+        Kind::Bool | Kind::Number(..) | Kind::Object => {
+            serde_json::from_str(text).unwrap_or(Value::Null)
+        }
+        Kind::List => crate::text::words::list(text).collect(),
+        Kind::Text | Kind::Word(_) | Kind::Duration => json!(text),
+    }
 }
 
 #[cfg(test)]

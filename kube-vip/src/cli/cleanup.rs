@@ -104,17 +104,24 @@ fn check_expiry() -> anyhow::Result<()> {
 fn text<'a>(all: &[Cleaned], others: impl Iterator<Item = &'a String>) -> String {
     let mut text = String::new();
     for Cleaned { instance, removed, failed } in all {
-        let lines = removed.iter().map(|what| ("removed", what));
-        for (done, what) in lines.chain(failed.iter().map(|what| ("failed", what))) {
-            let _ = writeln!(text, "{instance}: {done}: {what}");
+        for resource in removed {
+            let _ = writeln!(text, "{instance}: removed: {resource}");
+        }
+        for resource in failed {
+            let _ = writeln!(text, "{instance}: failed: {resource}");
         }
     }
+
     let others: Vec<_> = others.collect();
     if text.is_empty() {
-        let of = all.first().filter(|_| !others.is_empty());
-        let of = of.map_or(String::new(), |cleaned| format!(" for instance {}", cleaned.instance));
-        let _ = writeln!(text, "nothing to clean up{of}");
+        text = match all.first() {
+            Some(cleaned) if !others.is_empty() => {
+                format!("nothing to clean up for instance {}\n", cleaned.instance)
+            }
+            _ => "nothing to clean up\n".to_owned(),
+        };
     }
+
     for name in others {
         let _ = writeln!(text, "{name}: skipped; run: kube-vip cleanup --instance {name}");
     }

@@ -30,6 +30,7 @@ impl CommandHelper {
         let mut given = Overrides::default();
         given.add_variables(|name| std::env::var(name).ok());
         let origin = Origin { file: Some(self.config), given };
+
         // The agent reports an invalid file.
         match origin.load() {
             Ok(config) if config.features.host.has_privileged_commands => {
@@ -46,10 +47,12 @@ impl CommandHelper {
 async fn serve(origin: Origin, config: Config) -> Result<()> {
     let path = std::env::var(SOCKET_VARIABLE).context(SOCKET_VARIABLE)?;
     let _ = std::fs::remove_file(&path);
+
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let listener =
         UnixListener::bind(&path).with_context(|| format!("failed to listen on {path}"))?;
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
+
     // The agent may still use an earlier version of the file.
     let versions = Arc::new(Mutex::new(vec![config]));
     loop {
@@ -61,31 +64,41 @@ async fn serve(origin: Origin, config: Config) -> Result<()> {
                 continue;
             }
         };
-        let (versions, origin) = (Arc::clone(&versions), origin.clone());
+
+        let versions = Arc::clone(&versions);
+        let origin = origin.clone();
         tokio::spawn(helper::answer(stream, move |command| {
             let mut versions = versions.lock().unwrap_or_else(PoisonError::into_inner);
-            versions.iter().any(|config| is_configured_command(config, command))
-                || origin
-                    .load()
-                    .ok()
-                    .filter(|it| is_configured_command(it, command))
-                    .map(|it| versions.push(it))
-                    .is_some()
+            authorize(command, &mut versions, &origin)
         }));
     }
 }
 
+/// Whether a known version of the file has the command, or else the current one, which is then added to `versions`.
+fn authorize(command: &Command, versions: &mut Vec<Config>, origin: &Origin) -> bool {
+    if versions.iter().any(|config| is_configured_command(config, command)) {
+        return true;
+    }
+
+    match origin.load() {
+        Ok(config) if is_configured_command(&config, command) => {
+            versions.push(config);
+            true
+        }
+        _ => false,
+    }
+}
+
 fn is_configured_command(config: &Config, command: &Command) -> bool {
-    let priority = command.arguments.last().and_then(|it| it.parse().ok()).unwrap_or(0);
-    let notifies = |state| {
-        config
-            .election
-            .vrrp_groups()
-            .iter()
-            .any(|it| it.notifications(state, priority).contains(command))
-    };
-    config.commands().any(|it| it == command)
-        || [State::Master, State::Backup, State::Fault, State::Stop].into_iter().any(notifies)
+    if config.commands().any(|configured| configured == command) {
+        return true;
+    }
+
+    let priority = command.arguments.last().and_then(|argument| argument.parse().ok()).unwrap_or(0);
+    let groups = config.election.vrrp_groups();
+    [State::Master, State::Backup, State::Fault, State::Stop].into_iter().any(|state| {
+        groups.iter().any(|group| group.notifications(state, priority).contains(command))
+    })
 }
 
 #[cfg(test)]

@@ -61,9 +61,13 @@ impl Report {
             Format::Json => serde_json::to_string_pretty(self)? + "\n",
             Format::Text if !self.steps.is_empty() => steps::render(&self.steps, output::style()),
             Format::Text if self.findings.is_empty() => "no problems found\n".to_owned(),
-            Format::Text => self.findings.iter().map(|it| it.render(output::style())).collect(),
+            Format::Text => {
+                self.findings.iter().map(|finding| finding.render(output::style())).collect()
+            }
         })?;
-        let errors = self.findings.iter().filter(|it| it.severity == Severity::Error).count();
+
+        let errors =
+            self.findings.iter().filter(|finding| finding.severity == Severity::Error).count();
         ensure!(errors == 0, "found {errors} error{}", if errors == 1 { "" } else { "s" });
         Ok(())
     }
@@ -75,6 +79,7 @@ impl Doctor {
         if let Some(name) = &self.target {
             return self.diagnose_service(&dir, name)?.print(self.output);
         }
+
         let mut findings = Vec::new();
         let mut is_examined = false;
         if self.file.is_none() && self.flags.0.is_empty() {
@@ -87,16 +92,18 @@ impl Doctor {
             let settings = settings::load(&self.flags);
             is_examined |= !settings.is_on("cp_enable") && !settings.is_on("svc_enable");
         }
+
         if !is_examined {
-            let result = runtime::run(self.examine_settings());
-            findings.extend(result.unwrap_or_else(|error| {
-                vec![Code::InvalidConfiguration.condition(
+            match runtime::run(self.examine_settings()) {
+                Ok(more) => findings.extend(more),
+                Err(error) => findings.push(Code::InvalidConfiguration.condition(
                     HOST,
                     format!("{error:#}"),
                     "correct it; `kube-vip check` validates settings",
-                )]
-            }));
+                )),
+            }
         }
+
         findings.sort();
         findings.dedup();
         Report { steps: Vec::new(), findings }.print(self.output)
@@ -108,6 +115,7 @@ impl Doctor {
             self.flags.0.is_empty(),
             "following a Service needs the running agent; omit the settings"
         );
+
         let mut errors = Vec::new();
         for instance in self.instance.names(dir) {
             match status::fetch_steps(dir, &instance, name) {
@@ -118,6 +126,7 @@ impl Doctor {
                 Err(error) => errors.push(error.to_string()),
             }
         }
+
         errors.dedup();
         Err(anyhow!(errors.join("\n")))
     }
@@ -128,19 +137,25 @@ impl Doctor {
             given.add_variables(|name| std::env::var(name).ok());
             diagnose::file(Origin { file: self.file.clone(), given }.load()?).await
         } else {
-            let settings = settings::load(&self.flags);
-            let mut manager = settings.manager().map_err(|problems| {
-                anyhow!(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
-            })?;
-            let is_named = settings.values().iter().any(|value| {
-                value.setting.name == "k8s_config_file" && value.origin != settings::Origin::Default
-            });
-            if let Some(path) = kubeconfig().filter(|_| !is_named) {
-                manager.kubernetes.config = path;
-            }
-            diagnose::manager(manager).await
+            diagnose::manager(self.manager()?).await
         };
         found.map(Condition::rank)
+    }
+
+    /// The manager's settings. `KUBECONFIG` applies unless they name a kubeconfig.
+    fn manager(&self) -> Result<settings::Manager> {
+        let settings = settings::load(&self.flags);
+        let mut manager = settings.manager().map_err(|problems| {
+            anyhow!(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
+        })?;
+
+        let is_named = settings.values().iter().any(|value| {
+            value.setting.name == "k8s_config_file" && value.origin != settings::Origin::Default
+        });
+        if !is_named && let Some(path) = kubeconfig() {
+            manager.kubernetes.config = path;
+        }
+        Ok(manager)
     }
 }
 
@@ -160,7 +175,7 @@ fn fetch_all_findings(
             .collect();
         threads
             .into_iter()
-            .map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
             .collect()
     })
 }

@@ -61,12 +61,14 @@ impl Drain {
             Some(host) => host,
             None => status::fetch_brief(&dir, &instance)?.status.host,
         };
+
         let began = Instant::now();
         status::order(&dir, &instance, AdminCommand::Drain { host: host.clone(), drained: !undo })?;
         if !undo {
             wait_until_drained(&dir, &instance, &host)?;
         }
         let milliseconds = began.elapsed().as_millis() as u64;
+
         let drained = Drained { host, drained: !undo, milliseconds };
         output::print(match output {
             Format::Json => serde_json::to_string_pretty(&drained)? + "\n",
@@ -82,25 +84,26 @@ impl Drain {
 
 /// Waits until a host has no VIP.
 pub(super) fn wait_until_drained(dir: &Path, instance: &str, host: &str) -> anyhow::Result<()> {
-    let is_empty = |status: &Status| {
-        let assigned = status.quorum.iter().flat_map(|quorum| &quorum.hosts);
-        let empty = assigned.filter(|it| it.id == host).all(|it| it.assigned.is_empty());
-        let routed = status.routing.iter().any(|it| {
-            status.host == host
-                && (!it.drained || it.routers.iter().any(|router| router.announced > 0))
-        });
-        let has_other_masters = status.vrrp.iter().all(|group| {
-            group.state != State::Master.name() && (group.master.is_some() || group.fault.is_some())
-        });
-        empty
-            && has_other_masters
-            && !routed
-            && status.vips.iter().all(|vip| vip.owner.as_deref() != Some(host))
-    };
     ensure!(
-        eventually(dir, instance, is_empty)?,
+        eventually(dir, instance, |status| is_drained(status, host))?,
         "timed out waiting for another host to take over; {host} stays \
          drained and releases its VIPs as soon as one can (see `kube-vip status`)"
     );
     Ok(())
+}
+
+fn is_drained(status: &Status, host: &str) -> bool {
+    let has_assigned_vips = status.quorum.as_ref().is_some_and(|quorum| {
+        quorum.hosts.iter().any(|member| member.id == host && !member.assigned.is_empty())
+    });
+    let announces_routes = status.host == host
+        && status.routing.as_ref().is_some_and(|routing| {
+            !routing.drained || routing.routers.iter().any(|router| router.announced > 0)
+        });
+    let has_other_masters = status.vrrp.iter().all(|group| {
+        group.state != State::Master.name() && (group.master.is_some() || group.fault.is_some())
+    });
+    let owns_vips = status.vips.iter().any(|vip| vip.owner.as_deref() == Some(host));
+
+    has_other_masters && !has_assigned_vips && !announces_routes && !owns_vips
 }

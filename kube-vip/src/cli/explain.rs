@@ -48,8 +48,9 @@ pub(super) struct Explain {
 impl Explain {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { protocol, client, vip, instance, output } = self;
-        let by_address =
-            (!vip.contains('/')).then(|| packet(protocol, &client, &vip)).transpose()?;
+        let is_service = vip.contains('/');
+        let by_address = if is_service { None } else { Some(packet(protocol, &client, &vip)?) };
+
         let dir = crate::linux::run_dir();
         let instance = instance.name(&dir);
         let status = status::fetch(&dir, &instance)?;
@@ -57,18 +58,19 @@ impl Explain {
             Some(packet) => packet,
             None => {
                 let v4 = endpoint(protocol, &client)?.is_ipv4();
-                packet(protocol, &client, &of_service(&status.services, &vip, protocol, v4)?)?
+                let destination = service_destination(&status.services, &vip, protocol, v4)?;
+                packet(protocol, &client, &destination)?
             }
         };
-        if status.vips.iter().all(|it| it.address != packet.destination.ip()) {
+
+        if status.vips.iter().all(|vip| vip.address != packet.destination.ip()) {
             let address = packet.destination.ip().to_string();
-            status
-                .services
-                .iter()
-                .filter(|it| mentions(it, &address))
-                .try_for_each(expect_served)?;
+            for service in status.services.iter().filter(|service| mentions(service, &address)) {
+                ensure_served(service)?;
+            }
         }
         ensure_ebpf(&status)?;
+
         let mut dry_run = DryRun::beside(&instance, packet.client.is_ipv6())
             .map_err(|error| explain_build_mismatch(error, &status))?;
         let explanation = explain(packet, &status, &mut dry_run)?;
@@ -80,27 +82,34 @@ impl Explain {
 }
 
 /// Translates `NAMESPACE/NAME[:PORT]` into a destination. The port defaults to the protocol's first one.
-fn of_service(
+fn service_destination(
     services: &[ServiceStatus],
     text: &str,
     protocol: Protocol,
     v4: bool,
 ) -> anyhow::Result<String> {
-    let (name, port) = text.split_once(':').map_or((text, None), |(name, port)| (name, Some(port)));
-    let service =
-        services.iter().find(|it| name.split_once('/') == Some((&it.namespace, &it.name)));
+    let (name, port) = match text.split_once(':') {
+        Some((name, port)) => (name, Some(port)),
+        None => (text, None),
+    };
+
+    let service = services
+        .iter()
+        .find(|service| name.split_once('/') == Some((&service.namespace, &service.name)));
     let service = service.with_context(|| {
         format!("this agent has no Service {name}; `kube-vip status` lists them")
     })?;
-    expect_served(service)?;
+    ensure_served(service)?;
+
     let address = service.addresses.iter().find(|address| address.is_ipv4() == v4);
     let address =
         address.with_context(|| format!("{name} has no address of the client's IP version"))?;
     if protocol == Protocol::Icmp {
         return Ok(address.to_string());
     }
+
     let suffix = format!("/{protocol:?}").to_lowercase();
-    let port = port.or_else(|| service.ports.iter().find_map(|it| it.strip_suffix(&suffix)));
+    let port = port.or_else(|| service.ports.iter().find_map(|port| port.strip_suffix(&suffix)));
     let port = port.and_then(|port| port.parse().ok());
     let port = port
         .with_context(|| format!("invalid port for {text}: it has {}", service.ports.join(", ")))?;
@@ -109,25 +118,27 @@ fn of_service(
 
 /// A Service that is not served has its address only in its conditions.
 fn mentions(service: &ServiceStatus, address: &str) -> bool {
-    let mut words = service.troubles.iter().flat_map(|it| it.text.split([' ', ',', ';']));
+    let mut words = service.troubles.iter().flat_map(|problem| problem.text.split([' ', ',', ';']));
     words.any(|word| word == address || word.strip_suffix(':') == Some(address))
 }
 
-fn expect_served(service: &ServiceStatus) -> anyhow::Result<()> {
-    match service.troubles.last().filter(|_| service.addresses.is_empty()) {
-        Some(it) => {
-            bail!("{}/{} is not served: {}", service.namespace, service.name, printable(&it.text))
-        }
-        None => Ok(()),
+fn ensure_served(service: &ServiceStatus) -> anyhow::Result<()> {
+    if service.addresses.is_empty()
+        && let Some(problem) = service.troubles.last()
+    {
+        bail!("{}/{} is not served: {}", service.namespace, service.name, printable(&problem.text));
     }
+    Ok(())
 }
 
 fn packet(protocol: Protocol, client: &str, vip: &str) -> anyhow::Result<Packet> {
-    let (client, destination) = (endpoint(protocol, client)?, endpoint(protocol, vip)?);
+    let client = endpoint(protocol, client)?;
+    let destination = endpoint(protocol, vip)?;
     ensure!(
         client.is_ipv4() == destination.is_ipv4(),
         "{client} and {destination} have different IP versions"
     );
+
     let ip = client.ip();
     ensure!(
         !ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback(),
@@ -144,6 +155,7 @@ fn endpoint(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
             address.with_context(|| format!("invalid IP address {text} (icmp has no ports)"))?;
         return Ok(SocketAddr::new(address, 0));
     }
+
     match (text.parse::<SocketAddr>(), address) {
         (Ok(end), _) if end.port() == 0 => bail!("invalid address {text}: port 0 is reserved"),
         (Ok(end), _) => Ok(end),
@@ -172,7 +184,8 @@ pub(super) fn ensure_ebpf(status: &Status) -> anyhow::Result<()> {
 
 /// On a build mismatch, replaces the error with advice to use the agent's own binary.
 fn explain_build_mismatch(error: DryRunError, status: &Status) -> anyhow::Error {
-    let (theirs, ours, pid) = (&status.version, version::FULL, status.pid);
+    let Status { version: theirs, pid, .. } = status;
+    let ours = version::FULL;
     if matches!(error, DryRunError::Other) || theirs != ours {
         return anyhow::anyhow!(
             "the agent runs a different build (version {theirs}, this is {ours}); use its \

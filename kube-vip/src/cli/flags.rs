@@ -106,8 +106,7 @@ pub(super) struct ClusterFlags {
 
 impl Flags {
     /// The name, configuration key and value of each flag that is set.
-    fn set(&self) -> Vec<(&'static str, Key, String)> {
-        let lists = (self.remote_peers.join(","), self.lb_backends.join(","));
+    fn given(&self) -> Vec<(&'static str, Key, String)> {
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         let all = [
             ("--interface", Key::Text("interface"), text(&self.interface)),
@@ -117,8 +116,8 @@ impl Flags {
             ("--startAsLeader", Key::Flag("startAsLeader"), text(&self.start_as_leader)),
             ("--arp", Key::Flag("gratuitousARP"), text(&self.arp)),
             ("--localPeer", Key::LocalPeer, text(&self.local_peer)),
-            ("--remotePeers", Key::RemotePeers, lists.0),
-            ("--lbBackends", Key::Backends, lists.1),
+            ("--remotePeers", Key::RemotePeers, self.remote_peers.join(",")),
+            ("--lbBackends", Key::Backends, self.lb_backends.join(",")),
             ("--lbName", Key::Balancer("name"), text(&self.lb_name)),
             ("--lbType", Key::Balancer("type"), text(&self.lb_type)),
             ("--lbPort", Key::Balancer("port"), text(&self.lb_port)),
@@ -130,48 +129,50 @@ impl Flags {
 
     /// Converts to the manager's flags of the same names.
     pub(super) fn to_manager_flags(&self) -> settings::Words {
-        let word =
-            |(name, _, text): (&str, Key, String)| (name.trim_start_matches('-').to_owned(), text);
-        self.set().into_iter().map(word).collect()
+        let flags = self.given().into_iter();
+        flags.map(|(name, _, text)| (name.trim_start_matches('-').to_owned(), text)).collect()
     }
 
     /// Adds the flags to `given`. With a file they are ignored, as in Go kube-vip.
     pub(super) fn add_to(&self, given: &mut Overrides, file: bool) {
-        for (name, key, text) in self.set() {
+        for (name, key, text) in self.given() {
             let key = if file { Key::Nothing("has no effect with --config") } else { key };
             given.add(name, key, &text);
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.set().is_empty()
+        self.given().is_empty()
     }
 
     /// Fills unset flags with the values of Go kube-vip's sample.
     pub(super) fn or_sample(mut self) -> Self {
-        let or = |text: &mut Option<String>, sample: &str| {
-            text.get_or_insert_with(|| sample.to_owned());
-        };
-        or(&mut self.interface, "eth0");
+        set_default(&mut self.interface, "eth0");
         if self.address.is_none() {
-            or(&mut self.vip, "192.168.0.100");
+            set_default(&mut self.vip, "192.168.0.100");
         }
-        or(&mut self.arp, "true");
-        or(&mut self.local_peer, "server1:192.168.0.1:10000");
-        let alone = self.single_node.as_deref().is_some_and(|it| it != "false");
+        set_default(&mut self.arp, "true");
+
+        set_default(&mut self.local_peer, "server1:192.168.0.1:10000");
+        let alone = self.single_node.as_deref().is_some_and(|value| value != "false");
         if self.remote_peers.is_empty() && !alone {
             self.remote_peers =
                 ["server2:192.168.0.2:10000", "server3:192.168.0.3:10000"].map(Into::into).into();
         }
+
         if self.lb_backends.is_empty() {
             self.lb_backends = ["192.168.0.1:6444", "192.168.0.2:6444"].map(Into::into).into();
         }
-        or(&mut self.lb_name, "Example Load Balancer");
-        or(&mut self.lb_type, "tcp");
-        or(&mut self.lb_port, "8080");
-        or(&mut self.lb_bind_to_vip, "true");
+        set_default(&mut self.lb_name, "Example Load Balancer");
+        set_default(&mut self.lb_type, "tcp");
+        set_default(&mut self.lb_port, "8080");
+        set_default(&mut self.lb_bind_to_vip, "true");
         self
     }
+}
+
+fn set_default(flag: &mut Option<String>, default: &str) {
+    flag.get_or_insert_with(|| default.to_owned());
 }
 
 impl MonitoringFlags {
@@ -181,8 +182,10 @@ impl MonitoringFlags {
             ("prometheusHTTPServer", &self.prometheus_server),
             ("healthCheckPort", &self.health_check_port),
         ];
-        let word = |(name, text): (&str, &Option<String>)| Some((name.to_owned(), text.clone()?));
-        flags.into_iter().filter_map(word).collect()
+        flags
+            .into_iter()
+            .filter_map(|(name, text)| Some((name.to_owned(), text.clone()?)))
+            .collect()
     }
 
     pub(super) fn add_to(&self, given: &mut Overrides) {
@@ -198,8 +201,10 @@ impl MonitoringFlags {
 impl ClusterFlags {
     /// Converts `--kubeConfig` to the manager's `--k8sConfigPath`.
     pub(super) fn to_manager_flags(&self) -> settings::Words {
-        let file = self.kube_config.iter().cloned();
-        file.map(|file| ("k8sConfigPath".to_owned(), file)).collect()
+        match &self.kube_config {
+            Some(file) => vec![("k8sConfigPath".to_owned(), file.clone())],
+            None => Vec::new(),
+        }
     }
 
     /// Whether the owner is elected by a Lease.

@@ -24,10 +24,20 @@ pub(super) fn run(
 
     let result = convert_with(paths, flags, &ThisHost, options)?;
     output::print(result.yaml)?;
-    result.breaking.iter().for_each(|it| output::note(&format!("would break the service: {it}")));
-    result.different.iter().for_each(|it| output::note(&format!("behaves differently: {it}")));
-    result.no_effect.iter().for_each(|it| output::note(&format!("no effect: {it}")));
-    result.keeps_haproxy.iter().for_each(|it| output::warning(it));
+
+    for line in &result.breaking {
+        output::note(&format!("would break the service: {line}"));
+    }
+    for line in &result.different {
+        output::note(&format!("behaves differently: {line}"));
+    }
+    if let Some(line) = &result.no_effect {
+        output::note(&format!("no effect: {line}"));
+    }
+    if let Some(warning) = &result.keeps_haproxy {
+        output::warning(warning);
+    }
+
     anyhow::ensure!(
         result.breaking.is_empty(),
         "the result would break the service; deal with each entry under `undecided`, then delete it"
@@ -47,10 +57,12 @@ impl Environment for ThisHost {
         let options =
             glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
         let mut pattern: Vec<char> = pattern.to_string_lossy().chars().collect();
-        pattern.dedup_by(|a, b| (*a, *b) == ('*', '*'));
-        let matches =
-            glob::glob_with(&String::from_iter(pattern), options).into_iter().flatten().flatten();
-        matches.filter(|path| path.is_file()).take(MAX_MATCHES).collect()
+        pattern.dedup_by(|a, b| *a == '*' && *b == '*');
+
+        let Ok(matches) = glob::glob_with(&String::from_iter(pattern), options) else {
+            return Vec::new();
+        };
+        matches.flatten().filter(|path| path.is_file()).take(MAX_MATCHES).collect()
     }
 
     fn resolve(&self, name: &str) -> Option<IpAddr> {
@@ -58,19 +70,18 @@ impl Environment for ThisHost {
     }
 
     fn is_local(&self, address: IpAddr) -> bool {
-        let mut own = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|it| it.address);
-        own.any(|it| {
-            it.as_sockaddr_in().is_some_and(|it| it.ip() == address)
-                || it.as_sockaddr_in6().is_some_and(|it| it.ip() == address)
+        let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return false };
+        interfaces.filter_map(|interface| interface.address).any(|own| {
+            own.as_sockaddr_in().is_some_and(|v4| v4.ip() == address)
+                || own.as_sockaddr_in6().is_some_and(|v6| v6.ip() == address)
         })
     }
 
     fn interface(&self) -> Option<String> {
         let routes = std::fs::read_to_string("/proc/net/route").ok()?;
         let mut routes = routes.lines().filter_map(|line| line.split_once('\t'));
-        routes
-            .find(|(_, destination)| destination.starts_with("00000000"))
-            .map(|it| it.0.to_owned())
+        let (interface, _) = routes.find(|(_, destination)| destination.starts_with("00000000"))?;
+        Some(interface.to_owned())
     }
 
     fn group_of(&self, user: &str) -> Option<u32> {

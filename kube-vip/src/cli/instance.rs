@@ -31,9 +31,12 @@ impl Instance {
 
     /// The named instance, else all running ones.
     pub(super) fn names(&self, dir: &Path) -> Vec<String> {
-        let named = self.name.clone().map(|name| vec![name]);
-        let all = named.unwrap_or_else(|| status::instances(dir));
-        if all.is_empty() { vec![DEFAULT_INSTANCE.to_owned()] } else { all }
+        if let Some(name) = &self.name {
+            return vec![name.clone()];
+        }
+
+        let running = status::instances(dir);
+        if running.is_empty() { vec![DEFAULT_INSTANCE.to_owned()] } else { running }
     }
 
     /// The named or default instance, whether or not it is running.

@@ -82,11 +82,20 @@ impl GoBoolean for Arg {}
 
 /// glog's flags, and `--release-vips`: a backup always releases them.
 fn ignored_flags() -> impl Iterator<Item = Arg> {
-    let hidden = |name| Arg::new(name).long(name).hide(true);
     let switches =
         ["release-vips", "logtostderr", "alsologtostderr"].map(|name| hidden(name).go_boolean(()));
     let values = ["stderrthreshold", "vmodule", "log_dir", "log_backtrace_at"].map(hidden);
     switches.into_iter().chain(values).chain([hidden("v").short('v')])
+}
+
+fn hidden(name: &'static str) -> Arg {
+    Arg::new(name).long(name).hide(true)
+}
+
+fn pod_variable(name: &str) -> anyhow::Result<String> {
+    std::env::var(name)
+        .ok()
+        .with_context(|| format!("{name} is not set; add it with the downward API"))
 }
 
 impl KeepalivedVip {
@@ -96,23 +105,47 @@ impl KeepalivedVip {
             "--proxy-protocol-mode is not supported: {}",
             entries::PROXY_REMEDY
         );
-        let variable = |name| {
-            std::env::var(name)
-                .ok()
-                .with_context(|| format!("{name} is not set; add it with the downward API"))
-        };
+
+        let flags = self.manager_flags();
+        let watches_all = self.watch_all_namespaces == Some(true);
         let options = Options {
             config_map: self.services_configmap,
             pod: Name {
-                name: variable("POD_NAME")?.into(),
-                namespace: variable("POD_NAMESPACE")?.into(),
+                name: pod_variable("POD_NAME")?.into(),
+                namespace: pod_variable("POD_NAMESPACE")?.into(),
             },
-            namespace: self
-                .watch_namespace
-                .filter(|it| !it.is_empty() && self.watch_all_namespaces != Some(true)),
+            namespace: if watches_all {
+                None
+            } else {
+                self.watch_namespace.filter(|name| !name.is_empty())
+            },
             vrid: self.vrid,
             unicast: self.use_unicast == Some(true),
         };
+
+        let settings = settings::load(&flags);
+        logging::init(logging::Format::default(), settings.log_level())?;
+        if std::env::var_os("KEEPALIVED_NOTIFY").is_some() {
+            warn!(
+                "KEEPALIVED_NOTIFY is ignored: commands come only from a root-owned configuration file"
+            );
+        }
+
+        let mut manager = settings.manager().map_err(|problems| {
+            output::print_all_but_last(problems.iter().map(|problem| anyhow!("{problem}")))
+        })?;
+        manager.health_check_port = (self.http_port > 0).then_some(self.http_port);
+        if let Some(address) = self.apiserver_host
+            && !address.is_empty()
+        {
+            manager.kubernetes.address = Some(address);
+        }
+
+        privileges::drop_unneeded(!can_pin());
+        runtime::run(agent::run_keepalived_vip(manager, options))
+    }
+
+    fn manager_flags(&self) -> settings::Flags {
         let flags = [
             ("arp", "true".to_owned()),
             ("services", "true".to_owned()),
@@ -120,25 +153,9 @@ impl KeepalivedVip {
             // Several DaemonSets may share a node, each with its own VRID.
             ("instanceName", format!("vrid-{}", self.vrid)),
             ("peerPort", (Peer::DEFAULT_PORT + 100 + u16::from(self.vrid)).to_string()),
-            ("interface", self.iface.unwrap_or_default()),
-            ("k8sConfigPath", self.kubeconfig.unwrap_or_default()),
+            ("interface", self.iface.clone().unwrap_or_default()),
+            ("k8sConfigPath", self.kubeconfig.clone().unwrap_or_default()),
         ];
-        let settings = settings::load(&settings::Flags(
-            flags.map(|(name, value)| (name.to_owned(), value)).into(),
-        ));
-        logging::init(logging::Format::default(), settings.log_level())?;
-        if std::env::var_os("KEEPALIVED_NOTIFY").is_some() {
-            warn!(
-                "KEEPALIVED_NOTIFY is ignored: commands come only from a root-owned configuration file"
-            );
-        }
-        let mut manager = settings
-            .manager()
-            .map_err(|all| output::print_all_but_last(all.iter().map(|it| anyhow!("{it}"))))?;
-        manager.health_check_port = Some(self.http_port).filter(|port| *port > 0);
-        manager.kubernetes.address =
-            self.apiserver_host.filter(|it| !it.is_empty()).or(manager.kubernetes.address);
-        privileges::drop_unneeded(!can_pin());
-        runtime::run(agent::run_keepalived_vip(manager, options))
+        settings::Flags(flags.map(|(name, value)| (name.to_owned(), value)).into())
     }
 }

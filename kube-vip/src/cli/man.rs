@@ -26,11 +26,12 @@ impl Man {
                 let known: Vec<_> = page.get_subcommands().map(clap::Command::get_name).collect();
                 format!("unknown command {name:?}: expected one of {}", known.join(", "))
             })?;
-            let above = page.get_bin_name().unwrap_or("kube-vip").to_owned();
-            let (shown, typed) =
-                (format!("{above} {name}").replace(' ', "-"), format!("{above} {name}"));
-            page = command.display_name(shown).bin_name(typed);
+
+            let parent = page.get_bin_name().unwrap_or("kube-vip");
+            let bin_name = format!("{parent} {name}");
+            page = command.display_name(bin_name.replace(' ', "-")).bin_name(bin_name);
         }
+
         let mut roff = Vec::new();
         let source = concat!("kube-vip ", env!("CARGO_PKG_VERSION"));
         clap_mangen::Man::new(page).section("8").source(source).render(&mut roff)?;

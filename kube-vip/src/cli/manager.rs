@@ -65,6 +65,7 @@ pub(super) fn start(
     for notice in settings.notices.iter().chain(&settings.without_effect()) {
         tracing::warn!("{notice}");
     }
+
     match settings.manager() {
         Ok(manager) => run(manager, settings.manager_options()),
         Err(problems) => {

@@ -97,9 +97,11 @@ pub fn main() -> ExitCode {
     crate::linux::nss::forbid_modules();
     crate::linux::locked_memory::raise_limit();
 
-    let is_plugin =
-        std::env::args_os().next().is_some_and(|it| Path::new(&it).ends_with(kubectl::NAME));
-    match if is_plugin { kubectl::Plugin::parse().run() } else { run() } {
+    let program = std::env::args_os().next();
+    let is_plugin = program.is_some_and(|program| Path::new(&program).ends_with(kubectl::NAME));
+    let result = if is_plugin { kubectl::Plugin::parse().run() } else { run() };
+
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             output::error(&error);

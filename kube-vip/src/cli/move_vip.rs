@@ -62,14 +62,17 @@ impl Move {
         let Self { vip, host, instance, output } = self;
         let dir = crate::linux::run_dir();
         let instance = instance.name(&dir);
+
         let before = status::fetch(&dir, &instance)?;
-        let vips: Vec<_> = before.vips.iter().map(|it| it.address.to_string()).collect();
+        let vips: Vec<_> = before.vips.iter().map(|vip| vip.address.to_string()).collect();
         let found = vip_status(&before, vip)
             .with_context(|| format!("unknown VIP {vip}: expected one of {}", vips.join(", ")))?;
         let from = found.owner.clone();
+
         let began = Instant::now();
         move_and_wait(&dir, &instance, vip, &host)?;
         let milliseconds = began.elapsed().as_millis() as u64;
+
         let moved = Moved { vip, from, to: host, milliseconds };
         output::print(match output {
             Format::Json => serde_json::to_string_pretty(&moved)? + "\n",
@@ -83,8 +86,7 @@ impl Move {
 }
 
 fn move_and_wait(dir: &Path, instance: &str, vip: IpAddr, host: &str) -> anyhow::Result<()> {
-    let order = || status::order(dir, instance, AdminCommand::Move { vip, host: host.to_owned() });
-    order()?;
+    order_move(dir, instance, vip, host)?;
     let started = Instant::now();
     let mut ordered_at = Instant::now();
 
@@ -102,11 +104,15 @@ fn move_and_wait(dir: &Path, instance: &str, vip: IpAddr, host: &str) -> anyhow:
         );
 
         if status.vrrp.is_empty() && ordered_at.elapsed() >= REPEAT_INTERVAL {
-            order()?;
+            order_move(dir, instance, vip, host)?;
             ordered_at = Instant::now();
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+fn order_move(dir: &Path, instance: &str, vip: IpAddr, host: &str) -> anyhow::Result<()> {
+    Ok(status::order(dir, instance, AdminCommand::Move { vip, host: host.to_owned() })?)
 }
 
 pub(super) fn move_timeout(status: &Status) -> Duration {
@@ -122,7 +128,7 @@ fn is_owner(status: &Status, vip: IpAddr, host: &str) -> bool {
 }
 
 fn vip_status(status: &Status, vip: IpAddr) -> Option<&VipStatus> {
-    status.vips.iter().find(|it| it.address == vip)
+    status.vips.iter().find(|known| known.address == vip)
 }
 
 /// Polls the status until `condition` holds. Returns `false` on timeout.

@@ -29,9 +29,11 @@ pub(super) fn print(text: impl AsRef<[u8]>) -> anyhow::Result<()> {
 pub(super) fn stream(
     write: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut out = BufWriter::new(Stdout(None));
+    let mut out = BufWriter::new(Stdout { error: None });
     let result = write(&mut out).and_then(|()| Ok(out.flush()?));
-    match out.into_parts().0.0 {
+
+    let (stdout, _) = out.into_parts();
+    match stdout.error {
         Some(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         Some(error) => Err(error).context("failed to write to standard output"),
         None => result,
@@ -39,13 +41,21 @@ pub(super) fn stream(
 }
 
 /// Standard output that saves its I/O error, because serializers preserve only the message.
-struct Stdout(Option<io::Error>);
+struct Stdout {
+    error: Option<io::Error>,
+}
 
 impl Write for Stdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut out = io::stdout().lock();
-        let written = out.write_all(bytes).and_then(|()| out.flush());
-        written.map(|()| bytes.len()).map_err(|error| self.0.insert(error).kind().into())
+        match out.write_all(bytes).and_then(|()| out.flush()) {
+            Ok(()) => Ok(bytes.len()),
+            Err(error) => {
+                let kind = error.kind();
+                self.error = Some(error);
+                Err(kind.into())
+            }
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -57,7 +67,9 @@ impl Write for Stdout {
 pub(super) fn print_all_but_last(errors: impl Iterator<Item = anyhow::Error>) -> anyhow::Error {
     let mut errors: Vec<_> = errors.collect();
     let last = errors.pop();
-    errors.iter().for_each(error);
+    for earlier in &errors {
+        error(earlier);
+    }
     last.unwrap_or_else(|| anyhow::anyhow!("unknown error"))
 }
 

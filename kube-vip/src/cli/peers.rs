@@ -1,6 +1,7 @@
 //! `kube-vip peers`: manages quorum membership.
 
 use std::fmt::Write as _;
+use std::path::Path;
 
 use anyhow::Context as _;
 use kube_vip_quorum::node::AdminCommand;
@@ -55,43 +56,51 @@ impl Peers {
         let dir = crate::linux::run_dir();
         let instance = &self.instance.name(&dir);
         match self.action {
-            Action::List { output } => {
-                let status = status::fetch(&dir, instance)?;
-                let quorum = status.quorum.context(
-                    "this command requires a quorum; with `election: file` or a Lease, `kube-vip status` \
-                     shows the configured peers",
-                )?;
-                output::print(match output {
-                    Format::Text => text(&quorum),
-                    Format::Json => serde_json::to_string_pretty(&quorum)? + "\n",
-                })
-            }
-            Action::Add { host } => {
-                status::order(&dir, instance, AdminCommand::Admit { host: host.clone() })?;
-                output::print(format!(
-                    "{host} may join: start its agent with these hosts under remotePeers\n"
-                ))
-            }
-            Action::Remove { host } => {
-                let status = status::fetch(&dir, instance)?;
-                // Drain first, so that the host's VIPs move without waiting for lease expiry.
-                let itself =
-                    status.quorum.is_some_and(|it| it.hosts.iter().any(|it| it.id == host));
-                if itself {
-                    let drain = AdminCommand::Drain { host: host.clone(), drained: true };
-                    status::order(&dir, instance, drain)?;
-                    super::drain::wait_until_drained(&dir, instance, &host)?;
-                }
-                status::order(&dir, instance, AdminCommand::Remove { host: host.clone() })?;
-                output::print(format!("removed {host} from the quorum\n"))
-            }
+            Action::List { output } => list(&dir, instance, output),
+            Action::Add { host } => add(&dir, instance, &host),
+            Action::Remove { host } => remove(&dir, instance, &host),
         }
     }
+}
+
+fn list(dir: &Path, instance: &str, format: Format) -> anyhow::Result<()> {
+    let status = status::fetch(dir, instance)?;
+    let quorum = status.quorum.context(
+        "this command requires a quorum; with `election: file` or a Lease, `kube-vip status` \
+         shows the configured peers",
+    )?;
+
+    output::print(match format {
+        Format::Text => text(&quorum),
+        Format::Json => serde_json::to_string_pretty(&quorum)? + "\n",
+    })
+}
+
+fn add(dir: &Path, instance: &str, host: &str) -> anyhow::Result<()> {
+    status::order(dir, instance, AdminCommand::Admit { host: host.to_owned() })?;
+    output::print(format!("{host} may join: start its agent with these hosts under remotePeers\n"))
+}
+
+fn remove(dir: &Path, instance: &str, host: &str) -> anyhow::Result<()> {
+    let status = status::fetch(dir, instance)?;
+    let is_member =
+        status.quorum.is_some_and(|quorum| quorum.hosts.iter().any(|member| member.id == host));
+
+    // Drain first, so that the host's VIPs move without waiting for lease expiry.
+    if is_member {
+        let drain = AdminCommand::Drain { host: host.to_owned(), drained: true };
+        status::order(dir, instance, drain)?;
+        super::drain::wait_until_drained(dir, instance, host)?;
+    }
+
+    status::order(dir, instance, AdminCommand::Remove { host: host.to_owned() })?;
+    output::print(format!("removed {host} from the quorum\n"))
 }
 
 fn text(quorum: &QuorumStatus) -> String {
     let mut text = String::new();
     let width = quorum.hosts.iter().map(|host| host.id.len()).max().unwrap_or(0);
+
     for host in &quorum.hosts {
         let QuorumHostStatus { id, addresses, role, weight, drained, witness, assigned } = host;
         let role = match role {
@@ -102,6 +111,7 @@ fn text(quorum: &QuorumStatus) -> String {
         };
         let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
         let _ = write!(text, "{id:width$}  {role}  {}", addresses.join(" "));
+
         if *weight != 1 {
             let _ = write!(text, "  weight {weight}");
         }
@@ -117,6 +127,7 @@ fn text(quorum: &QuorumStatus) -> String {
         }
         text.push('\n');
     }
+
     for stranger in &quorum.strangers {
         let _ =
             writeln!(text, "{stranger:width$}  membership differs from this host's configuration");

@@ -55,11 +55,13 @@ fn write(path: &Path, secret: Secret, renew: bool) -> anyhow::Result<()> {
             !path.exists(),
             "{shown} already exists; use --renew to add a new secret before the current one"
         );
-        let above = path.parent().unwrap_or(path);
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(above);
-        made.with_context(|| format!("failed to create {}", above.display()))?;
+
+        let parent = path.parent().unwrap_or(path);
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
+        made.with_context(|| format!("failed to create {}", parent.display()))?;
         Secrets::from(secret).text()
     };
+
     secret_file::write(path, &text).with_context(|| format!("failed to write {shown}"))
 }
 

@@ -7,6 +7,7 @@ use kube_vip_config::file::{Key, Overrides};
 use super::flags::{ClusterFlags, Flags, MonitoringFlags};
 use super::runtime;
 use crate::agent::Link;
+use crate::config::Config;
 use crate::drivers::dataplane::can_pin;
 use crate::drivers::proxy::flush_access_log;
 use crate::linux::command::helper;
@@ -82,6 +83,7 @@ impl Start {
             let settings = settings::load(&flags);
             return super::manager::start(&settings, self.log_format, self.log_level.as_deref());
         }
+
         logging::init(self.log_format, self.log_level.as_deref())?;
         let origin = self.origin(|name| std::env::var(name).ok());
         anyhow::ensure!(
@@ -89,20 +91,9 @@ impl Start {
             "no configuration: pass a file with -c (`kube-vip sample config` prints an \
              example) or use flags (see `kube-vip start --help`)"
         );
+
         let config = origin.load()?;
-        match config.election.witness() {
-            Some(_) => privileges::drop_all(),
-            None if config.features.host.has_privileged_commands => {
-                match std::env::var_os(helper::SOCKET_VARIABLE) {
-                    Some(socket) => {
-                        let _ = helper::SOCKET.set(socket.into());
-                        privileges::drop_unneeded(!can_pin());
-                    }
-                    None => tracing::debug!("keeping all capabilities for privilegedCommands"),
-                }
-            }
-            None => privileges::drop_unneeded_except_kill(!can_pin()),
-        }
+        drop_privileges(&config);
 
         match runtime::run(agent::run_upgradable(origin, config, self.keep_on_exit, predecessor))? {
             Some(replaced) => runtime::run(replaced.run()),
@@ -114,22 +105,23 @@ impl Start {
     /// to 0.7. They have no file, and set Lease election, `cp_enable` or `svc_enable`.
     fn manager(&self, variable: impl Fn(&str) -> Option<String>) -> Option<settings::Flags> {
         let is_set = |name| variable(name).is_some_and(|text| !text.is_empty());
-        let is_on = |name| variable(name).and_then(|it| words::boolean(&it)).unwrap_or(false);
-        let features = is_set("cp_enable") || is_set("svc_enable");
+        let is_on = |name| variable(name).and_then(|text| words::boolean(&text)).unwrap_or(false);
+        let has_features = is_set("cp_enable") || is_set("svc_enable");
         let elects = is_on("vip_leaderelection") || self.cluster.uses_leader_election();
-        if self.config.is_some() || !(features || elects) {
+        if self.config.is_some() || !(has_features || elects) {
             return None;
         }
+
         let mut flags = self.flags.to_manager_flags();
         flags.extend(self.watch.to_manager_flags());
         flags.extend(self.cluster.to_manager_flags());
-        let mut enable = |name: &str| flags.push((name.to_owned(), "true".to_owned()));
+
         if elects {
-            enable("leaderElection");
+            flags.push(("leaderElection".to_owned(), "true".to_owned()));
         }
         // Go kube-vip's `start` only served the control plane.
-        if !features {
-            enable("controlplane");
+        if !has_features {
+            flags.push(("controlplane".to_owned(), "true".to_owned()));
         }
         Some(settings::Flags(flags))
     }
@@ -143,6 +135,20 @@ impl Start {
         given.add_variables(variable);
         given.add("--disableVIP", Key::NoVip, self.disable_vip.as_deref().unwrap_or_default());
         Origin { file: self.config.clone(), given }
+    }
+}
+
+/// Drops the privileges that `config` does not need, and records the command helper's socket if there is one.
+fn drop_privileges(config: &Config) {
+    if config.election.witness().is_some() {
+        privileges::drop_all();
+    } else if !config.features.host.has_privileged_commands {
+        privileges::drop_unneeded_except_kill(!can_pin());
+    } else if let Some(socket) = std::env::var_os(helper::SOCKET_VARIABLE) {
+        let _ = helper::SOCKET.set(socket.into());
+        privileges::drop_unneeded(!can_pin());
+    } else {
+        tracing::debug!("keeping all capabilities for privilegedCommands");
     }
 }
 

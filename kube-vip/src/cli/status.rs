@@ -68,6 +68,7 @@ impl StatusCommand {
         if self.alive {
             return self.check_liveness();
         }
+
         let dir = crate::linux::run_dir();
         let service = self.service.as_deref();
         output::print(match self.output {
@@ -123,7 +124,7 @@ impl StatusCommand {
         let instances = self.instance.names(dir);
         let mut all: Vec<_> = instances.iter().map(|name| self.render(dir, name, style)).collect();
         if self.service.is_some() && all.iter().any(Result::is_ok) {
-            all.retain(|it| !matches!(it, Err(RequestError::Refused(_))));
+            all.retain(|result| !matches!(result, Err(RequestError::Refused(_))));
         }
         all.into_iter().collect()
     }

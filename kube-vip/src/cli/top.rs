@@ -44,32 +44,45 @@ impl Top {
             self.once || std::io::stdout().is_terminal(),
             "standard output is not a terminal; use --once"
         );
-        let (instance, interval) =
-            (self.instance.name(&run_dir()), Duration::from_secs(self.interval));
-        let mut last = sample(&instance)?;
+
+        let instance = self.instance.name(&run_dir());
+        let interval = Duration::from_secs(self.interval);
+        let first = sample(&instance)?;
+
         if self.once {
             sleep(interval);
             let next = sample(&instance)?;
-            next.problem.iter().for_each(|it| output::warning(it));
-            return print(&next.rates(&last), self.output.unwrap_or_default());
-        }
-        let (title, (sender, updates)) =
-            (format!("kube-vip top: instance {instance}"), mpsc::channel());
-        // A thread keeps the screen responsive while the agent is slow.
-        spawn(move || {
-            let mut update = (last.rates(&last), last.problem.clone());
-            while sender.send(update).is_ok() {
-                sleep(interval);
-                update = match sample(&instance) {
-                    Ok(next) => {
-                        let earlier = std::mem::replace(&mut last, next);
-                        (last.rates(&earlier), last.problem.clone())
-                    }
-                    Err(error) => (Default::default(), Some(error.to_string())),
-                };
+            if let Some(problem) = &next.problem {
+                output::warning(problem);
             }
-        });
+            return print(&next.rates(&first), self.output.unwrap_or_default());
+        }
+
+        let title = format!("kube-vip top: instance {instance}");
+        let (sender, updates) = mpsc::channel();
+        // A thread keeps the screen responsive while the agent is slow.
+        spawn(move || send_updates(&instance, interval, first, &sender));
         screen::run(&title, &updates).context("failed to use the terminal")
+    }
+}
+
+/// Samples the agent until the screen closes.
+fn send_updates(
+    instance: &str,
+    interval: Duration,
+    mut last: Sample,
+    sender: &mpsc::Sender<screen::Update>,
+) {
+    let mut update = (last.rates(&last), last.problem.clone());
+    while sender.send(update).is_ok() {
+        sleep(interval);
+        update = match sample(instance) {
+            Ok(next) => {
+                let earlier = std::mem::replace(&mut last, next);
+                (last.rates(&earlier), last.problem.clone())
+            }
+            Err(error) => (Default::default(), Some(error.to_string())),
+        };
     }
 }
 
@@ -84,12 +97,12 @@ fn sample(instance: &str) -> Result<Sample, RequestError> {
 }
 
 fn print(tables: &[Vec<Rate>; 3], format: Format) -> Result<()> {
-    if let (Format::Json, [vips, services, backends]) = (format, tables) {
-        return output::print(format!(
-            "{:#}\n",
-            json!({ "vips": vips, "services": services, "backends": backends })
-        ));
+    if matches!(format, Format::Json) {
+        let [vips, services, backends] = tables;
+        let json = json!({ "vips": vips, "services": services, "backends": backends });
+        return output::print(format!("{json:#}\n"));
     }
+
     let mut text = String::new();
     for (columns, rates) in COLUMNS.iter().zip(tables) {
         let mut table = Table::new(columns);

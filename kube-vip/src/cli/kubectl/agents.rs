@@ -1,12 +1,13 @@
 //! Finds the agents' Pods and runs commands in them. kubectl does the requests, so that every kind of kubeconfig works.
 
 use std::collections::BTreeMap;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kube_vip_kubernetes::inspect::items;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::de::DeserializeOwned;
@@ -73,13 +74,14 @@ impl Cluster {
             .context("failed to list Pods")?;
         let pods: Value =
             serde_json::from_str(&pods).context("failed to parse the list of Pods")?;
-        let agents: Vec<_> =
-            pods["items"].as_array().into_iter().flatten().filter_map(agent).collect();
+
+        let agents: Vec<_> = items(&pods["items"]).filter_map(agent).collect();
         ensure!(
             !agents.is_empty(),
             "found no kube-vip Pod in namespace {}; name another with -n",
             self.namespace()
         );
+
         if self.all || agents.len() <= MAX_AGENTS {
             return Ok(agents);
         }
@@ -125,16 +127,22 @@ impl Cluster {
         let (sender, results) = mpsc::channel();
         thread::scope(|scope| {
             for share in agents.chunks(agents.len().div_ceil(PARALLELISM).max(1)) {
-                scope.spawn(|| {
-                    share.iter().for_each(|agent| drop(sender.send((agent, ask(agent)))));
+                let sender = &sender;
+                scope.spawn(move || {
+                    for agent in share {
+                        let _ = sender.send((agent, ask(agent)));
+                    }
                 });
             }
         });
+
         let mut answers = Answers { values: BTreeMap::new(), failures: Vec::new() };
         let mut go_pods = 0;
         for (agent, result) in results.try_iter() {
             match result {
-                Ok(value) => drop(answers.values.insert(agent.label.clone(), value)),
+                Ok(value) => {
+                    answers.values.insert(agent.label.clone(), value);
+                }
                 Err(error) if error.is::<IsGo>() => go_pods += 1,
                 Err(error) => answers.failures.push(Code::AgentUnavailable.condition(
                     &agent.label,
@@ -158,28 +166,30 @@ impl Cluster {
         let mut line =
             [&["exec", &agent.pod, "--container", &agent.container, "--", "/kube-vip"], words]
                 .concat();
-        line.extend(agent.instance.iter().flat_map(|name| ["--instance", name]));
+        if let Some(instance) = &agent.instance {
+            line.extend(["--instance", instance]);
+        }
         self.kubectl(&line)
     }
 
     /// Returns the output. `doctor` has answered even if it exits with an error.
     fn kubectl(&self, words: &[&str]) -> Result<String> {
-        let child = Command::new("kubectl")
-            .arg(format!("--namespace={}", self.namespace()))
-            .args(self.kubeconfig.iter().map(|it| format!("--kubeconfig={it}")))
-            .args(self.context.iter().map(|it| format!("--context={it}")))
+        let mut command = Command::new("kubectl");
+        command.arg(format!("--namespace={}", self.namespace()));
+        if let Some(kubeconfig) = &self.kubeconfig {
+            command.arg(format!("--kubeconfig={kubeconfig}"));
+        }
+        if let Some(context) = &self.context {
+            command.arg(format!("--context={context}"));
+        }
+
+        let child = command
             .args(words)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .context("failed to run kubectl; add it to PATH")?;
-        let (pid, (sender, finished)) = (Pid::from_raw(child.id().cast_signed()), mpsc::channel());
-        thread::spawn(move || sender.send(child.wait_with_output()));
-        let Ok(output) = finished.recv_timeout(TIMEOUT) else {
-            let _ = kill(pid, Signal::SIGKILL);
-            bail!("timed out after {TIMEOUT:?}");
-        };
-        let output = output?;
+        let output = wait_with_timeout(child)?;
 
         // This is how cobra, Go kube-vip's parser, refuses our commands.
         if String::from_utf8_lossy(&output.stderr).contains("Error: unknown command") {
@@ -187,7 +197,7 @@ impl Cluster {
         }
 
         let has_answer =
-            output.status.success() || words.contains(&"doctor") && !output.stdout.is_empty();
+            output.status.success() || (words.contains(&"doctor") && !output.stdout.is_empty());
         ensure!(
             has_answer,
             "{}",
@@ -197,11 +207,27 @@ impl Cluster {
     }
 }
 
-/// Up to half are unready. The rest are spread over the list, whose order often follows racks or node pools.
+/// Kills the child after [`TIMEOUT`].
+fn wait_with_timeout(child: Child) -> Result<Output> {
+    let pid = Pid::from_raw(child.id().cast_signed());
+    let (sender, finished) = mpsc::channel();
+    thread::spawn(move || sender.send(child.wait_with_output()));
+
+    let Ok(output) = finished.recv_timeout(TIMEOUT) else {
+        let _ = kill(pid, Signal::SIGKILL);
+        bail!("timed out after {TIMEOUT:?}");
+    };
+    Ok(output?)
+}
+
+/// Chooses [`MAX_AGENTS`] agents. Up to half are unready. The rest are spread over the list, whose order often follows
+/// racks or node pools.
 fn sample(agents: Vec<Agent>) -> Vec<Agent> {
-    let (mut others, mut chosen): (Vec<_>, Vec<_>) = agents.into_iter().partition(|it| it.is_ready);
+    let (mut others, mut chosen): (Vec<_>, Vec<_>) =
+        agents.into_iter().partition(|agent| agent.is_ready);
     others.extend(chosen.drain(chosen.len().min(MAX_AGENTS / 2)..));
     others.sort_by(|a, b| a.label.cmp(&b.label));
+
     let room = MAX_AGENTS - chosen.len();
     let step = others.len() / room;
     chosen.extend(others.into_iter().step_by(step).take(room));
@@ -209,25 +235,32 @@ fn sample(agents: Vec<Agent>) -> Vec<Agent> {
 }
 
 fn agent(pod: &Value) -> Option<Agent> {
-    let is_kube_vip = |text: &Value| {
-        text.as_str().is_some_and(|it| it.contains("kube-vip") && !it.contains("cloud-provider"))
-    };
-    let containers =
-        pod["spec"]["containers"].as_array().filter(|_| pod["spec"]["hostNetwork"] == true)?;
-    let container =
-        containers.iter().find(|it| is_kube_vip(&it["name"]) || is_kube_vip(&it["image"]))?;
+    if pod["spec"]["hostNetwork"] != true {
+        return None;
+    }
+    let container = items(&pod["spec"]["containers"])
+        .find(|container| is_kube_vip(&container["name"]) || is_kube_vip(&container["image"]))?;
+
     // Pods on one node may share the directory of sockets. The liveness probe names each Pod's own.
-    let probe = container["livenessProbe"]["exec"]["command"].as_array().into_iter().flatten();
-    let instance = probe.skip_while(|it| *it != "--instance").nth(1).and_then(Value::as_str);
+    let probe = items(&container["livenessProbe"]["exec"]["command"]);
+    let instance = probe.skip_while(|word| *word != "--instance").nth(1).and_then(Value::as_str);
+
     let name = pod["metadata"]["name"].as_str()?;
-    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+    let node = pod["spec"]["nodeName"].as_str().unwrap_or("unscheduled");
+    let is_ready = items(&pod["status"]["conditions"])
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+
     Some(Agent {
-        is_ready: conditions.any(|it| it["type"] == "Ready" && it["status"] == "True"),
-        label: format!("{}/{name}", pod["spec"]["nodeName"].as_str().unwrap_or("unscheduled")),
+        is_ready,
+        label: format!("{node}/{name}"),
         pod: name.to_owned(),
         container: container["name"].as_str()?.to_owned(),
         instance: instance.map(str::to_owned),
     })
+}
+
+fn is_kube_vip(name: &Value) -> bool {
+    name.as_str().is_some_and(|name| name.contains("kube-vip") && !name.contains("cloud-provider"))
 }
 
 #[cfg(test)]

@@ -24,12 +24,8 @@ fn views(statuses: &Statuses) -> BTreeMap<IpAddr, BTreeMap<&str, Vec<&str>>> {
                 _ if vip.owned => &status.host,
                 _ => vip.owner.as_deref().unwrap_or("no owner"),
             };
-            views
-                .entry(vip.address)
-                .or_default()
-                .entry(owner)
-                .or_default()
-                .push(status.host.as_str());
+            let owners = views.entry(vip.address).or_default();
+            owners.entry(owner).or_default().push(status.host.as_str());
         }
     }
     views
@@ -64,9 +60,10 @@ pub(super) fn findings(reports: BTreeMap<String, Report>) -> impl Iterator<Item 
             reporters.entry(finding).or_default().push(agent.clone());
         }
     }
-    reporters.into_iter().map(|(it, agents)| Condition {
-        message: format!("{} (on {})", it.message, abridge(&agents, MAX_NAMES)),
-        ..it
+
+    reporters.into_iter().map(|(finding, agents)| Condition {
+        message: format!("{} (on {})", finding.message, abridge(&agents, MAX_NAMES)),
+        ..finding
     })
 }
 
@@ -89,22 +86,34 @@ fn datapaths(statuses: &Statuses) -> BTreeMap<String, Vec<String>> {
 }
 
 pub(super) fn tables(statuses: &Statuses, style: Style) -> String {
+    let mut text = String::new();
+    agent_table(statuses).print(&mut text, style);
+    vip_table(statuses).print(&mut text, style);
+    text
+}
+
+fn agent_table(statuses: &Statuses) -> Table {
     let mut agents = Table::new(&["NODE/POD", "VERSION", "STATE", "DATA PLANE", "OWNED VIPS"]);
-    let mut services = BTreeMap::new();
     for (agent, status) in statuses {
-        let plane = DataPlaneKind::ALL
-            .into_iter()
-            .find(|(_, kind)| status.data_plane.as_ref().is_some_and(|it| it.kind == *kind));
+        let active = status.data_plane.as_ref().map(|plane| plane.kind);
+        let plane = DataPlaneKind::ALL.into_iter().find(|(_, kind)| Some(*kind) == active);
         agents.row([
             Cell::plain(agent),
             Cell::plain(&status.version),
             if status.ready { ready("ready") } else { not_ready("not ready") },
             Cell::plain(plane.map_or("-", |(name, _)| name)),
-            Cell::right(&status.vips.iter().filter(|it| it.owned).count()),
+            Cell::right(&status.vips.iter().filter(|vip| vip.owned).count()),
         ]);
-        services.extend(
-            status.services.iter().flat_map(|it| it.addresses.iter().map(move |vip| (*vip, it))),
-        );
+    }
+    agents
+}
+
+fn vip_table(statuses: &Statuses) -> Table {
+    let mut services = BTreeMap::new();
+    for service in statuses.values().flat_map(|status| &status.services) {
+        for vip in &service.addresses {
+            services.insert(*vip, service);
+        }
     }
 
     let datapaths = datapaths(statuses);
@@ -118,11 +127,7 @@ pub(super) fn tables(statuses: &Statuses, style: Style) -> String {
         let paths = datapaths.get(&service).map_or("-".to_owned(), |paths| paths.join(", "));
         vips.row([vip.to_string(), owners, service, paths].map(Cell::plain));
     }
-
-    let mut text = String::new();
-    agents.print(&mut text, style);
-    vips.print(&mut text, style);
-    text
+    vips
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 use serde_json::{Value, json};
 
-use self::agents::{Answers, Cluster};
+use self::agents::{Agent, Answers, Cluster};
 use super::doctor::Report;
 use super::output::{self, Format};
 use super::preflight::Preflight;
@@ -76,48 +76,63 @@ impl Plugin {
     }
 
     fn ask_agents(&self, query: &Query) -> Result<()> {
-        let cluster = &self.cluster;
-        let agents = cluster.agents()?;
+        let agents = self.cluster.agents()?;
         match query {
-            Query::Status => {
-                let Answers { values, mut failures } = match self.output {
-                    Format::Json => cluster.query_json(&agents, &["status"]),
-                    Format::Text => cluster.brief_statuses(&agents),
-                };
-                failures.extend(merge::disagreements(&values));
-                failures.extend(merge::unready(&values));
-                self.print(&merge::tables(&values, output::style()), &json!(values), failures)
-            }
-            Query::Doctor { service: Some(service) } => {
-                // Any agent that serves it has its peers probe too. Only a Pod's node knows its counts.
-                let Answers { values, failures } =
-                    cluster.query_json::<Report>(&agents, &["doctor", service]);
-                let worst = values.into_values().min_by_key(|report| {
-                    (report.findings.is_empty(), report.findings.first().map(|it| it.severity))
-                });
-                worst.unwrap_or(Report { steps: Vec::new(), findings: failures }).print(self.output)
-            }
-            Query::Doctor { service: None } => {
-                let Answers { values, mut failures } = cluster.query_json(&agents, &["doctor"]);
-                failures.extend(merge::findings(values));
-                failures.extend(merge::disagreements(&cluster.brief_statuses(&agents).values));
-                Report { steps: Vec::new(), findings: Condition::rank(failures) }.print(self.output)
-            }
+            Query::Status => self.status(&agents),
+            Query::Doctor { service: Some(service) } => self.diagnose_service(&agents, service),
+            Query::Doctor { service: None } => self.diagnose_nodes(&agents),
             Query::Explain { protocol, client, vip } => {
-                let words = ["explain", protocol, client, vip];
-                if matches!(self.output, Format::Json) {
-                    let Answers { values, failures } = cluster.query_json::<Value>(&agents, &words);
-                    return self.print("", &json!(values), failures);
-                }
-                let Answers { values, failures } = cluster.query(&agents, &words);
-                let lines = values.values().flat_map(|text| text.lines().chain([""]));
-                self.print(
-                    &lines.map(|line| printable(line) + "\n").collect::<String>(),
-                    &Value::Null,
-                    failures,
-                )
+                self.explain(&agents, &["explain", protocol, client, vip])
             }
         }
+    }
+
+    fn status(&self, agents: &[Agent]) -> Result<()> {
+        let Answers { values, mut failures } = match self.output {
+            Format::Json => self.cluster.query_json(agents, &["status"]),
+            Format::Text => self.cluster.brief_statuses(agents),
+        };
+
+        failures.extend(merge::disagreements(&values));
+        failures.extend(merge::unready(&values));
+        self.print(&merge::tables(&values, output::style()), &json!(values), failures)
+    }
+
+    fn diagnose_service(&self, agents: &[Agent], service: &str) -> Result<()> {
+        // Any agent that serves the Service has its peers probe too. Only a Pod's node knows its counts.
+        let Answers { values, failures } =
+            self.cluster.query_json::<Report>(agents, &["doctor", service]);
+
+        let worst = values.into_values().min_by_key(|report| {
+            (report.findings.is_empty(), report.findings.first().map(|finding| finding.severity))
+        });
+        worst.unwrap_or(Report { steps: Vec::new(), findings: failures }).print(self.output)
+    }
+
+    fn diagnose_nodes(&self, agents: &[Agent]) -> Result<()> {
+        let Answers { values, mut failures } = self.cluster.query_json(agents, &["doctor"]);
+        failures.extend(merge::findings(values));
+        failures.extend(merge::disagreements(&self.cluster.brief_statuses(agents).values));
+
+        Report { steps: Vec::new(), findings: Condition::rank(failures) }.print(self.output)
+    }
+
+    fn explain(&self, agents: &[Agent], words: &[&str]) -> Result<()> {
+        if matches!(self.output, Format::Json) {
+            let Answers { values, failures } = self.cluster.query_json::<Value>(agents, words);
+            return self.print("", &json!(values), failures);
+        }
+
+        let Answers { values, failures } = self.cluster.query(agents, words);
+        let mut text = String::new();
+        for explanation in values.values() {
+            for line in explanation.lines() {
+                text.push_str(&printable(line));
+                text.push('\n');
+            }
+            text.push('\n');
+        }
+        self.print(&text, &Value::Null, failures)
     }
 
     fn print(&self, text: &str, agents: &Value, findings: Vec<Condition>) -> Result<()> {
@@ -125,9 +140,14 @@ impl Plugin {
         output::print(match self.output {
             Format::Json => format!("{:#}\n", json!({ "agents": agents, "findings": findings })),
             Format::Text => {
-                findings.iter().fold(text.to_owned(), |text, it| text + &it.render(output::style()))
+                let mut text = text.to_owned();
+                for finding in &findings {
+                    text.push_str(&finding.render(output::style()));
+                }
+                text
             }
         })?;
+
         ensure!(findings.is_empty(), "some agents disagree, are not ready or did not answer");
         Ok(())
     }

@@ -294,6 +294,7 @@ impl Kubeadm {
             }
             KubeadmPhase::Join(join) => join.common,
         };
+
         let settings = common.settings(load)?;
         ensure!(!settings.text("vip_interface").is_empty(), "--interface is missing");
         ensure!(has_address(&settings), NO_ADDRESS);
@@ -338,7 +339,7 @@ impl Common {
         let settings = valid(load(&self.flags))?;
         ensure!(has_address(&settings) || !settings.is_on("cp_enable"), NO_ADDRESS);
         warn_of_input(&settings);
-        warn(&settings);
+        warn_of_problems(&settings);
         Ok(settings)
     }
 }
@@ -379,7 +380,7 @@ fn warn_of_input(settings: &Settings) {
 }
 
 /// Prints startup errors as warnings, because the manifest may be meant for Go kube-vip.
-fn warn(settings: &Settings) {
+fn warn_of_problems(settings: &Settings) {
     for problem in settings.manager().err().unwrap_or_default() {
         output::warning(&format!("kube-vip would not start with these settings: {problem}"));
     }
@@ -395,8 +396,8 @@ fn host_path(text: &str) -> anyhow::Result<String> {
     Ok(text.to_owned())
 }
 
-fn boolean(text: &str) -> Result<bool, String> {
-    words::boolean(text).ok_or_else(|| "expected true or false".to_owned())
+fn boolean(text: &str) -> Result<bool, &'static str> {
+    words::boolean(text).ok_or("expected true or false")
 }
 
 #[cfg(test)]
