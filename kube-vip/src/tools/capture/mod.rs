@@ -4,7 +4,9 @@ pub(crate) mod pcapng;
 
 use std::net::{IpAddr, SocketAddr};
 
-use etherparse::{ArpOperation, IpNumber, LaxNetSlice, LaxSlicedPacket, TransportSlice};
+use etherparse::{
+    ArpOperation, ArpPacketSlice, IpNumber, LaxNetSlice, LaxSlicedPacket, TcpSlice, TransportSlice,
+};
 use kube_vip_common::capture::{CapturedFrame, CapturedPacket};
 use kube_vip_common::stats::Reason;
 
@@ -31,21 +33,15 @@ pub(crate) struct Decoded<'a> {
 
 impl<'a> Decoded<'a> {
     pub(crate) fn new(packet: &'a CapturedPacket) -> Self {
-        let decode = |frame| {
-            let summary =
-                LaxSlicedPacket::from_ethernet(bytes(frame)).ok().and_then(|it| summarize(&it));
-            summary.unwrap_or_else(|| Summary {
-                text: "undecodable frame".to_owned(),
-                ..Summary::default()
-            })
-        };
         Self { packet, frames: packet.frames.each_ref().map(decode) }
     }
 
     /// Whether the packet has all these addresses and the port, before or after rewriting.
     pub(crate) fn matches(&self, addresses: &[IpAddr], port: Option<u16>) -> bool {
-        addresses.iter().all(|address| self.frames.iter().any(|it| it.addresses.contains(address)))
-            && port.is_none_or(|port| self.frames.iter().any(|it| it.ports.contains(&port)))
+        let has_address =
+            |address| self.frames.iter().any(|frame| frame.addresses.contains(address));
+        let has_port = |port| self.frames.iter().any(|frame| frame.ports.contains(&port));
+        addresses.iter().all(has_address) && port.is_none_or(has_port)
     }
 
     pub(crate) fn headers(&self) -> &str {
@@ -56,6 +52,7 @@ impl<'a> Decoded<'a> {
     pub(crate) fn verdict(&self) -> String {
         let [before, after] = &self.frames;
         let next_hop = Mac(self.packet.frames[1].bytes.first_chunk().copied().unwrap_or_default());
+
         let mut words = vec![match self.packet.action {
             DROP => "dropped".to_owned(),
             PASS => "delivered".to_owned(),
@@ -64,14 +61,29 @@ impl<'a> Decoded<'a> {
         if self.packet.action != DROP && before.text != after.text {
             words.push(format!("as {}", after.text));
         }
-        let counted = Reason::ALL.iter().filter(|it| self.packet.reasons >> (**it as u32) & 1 != 0);
-        words.extend(counted.map(|it| format!("({})", it.name())));
+
+        for reason in Reason::ALL.iter().filter(|reason| self.has_counted(**reason)) {
+            words.push(format!("({})", reason.name()));
+        }
         words.join(" ")
+    }
+
+    fn has_counted(&self, reason: Reason) -> bool {
+        (self.packet.reasons >> (reason as u32)) & 1 != 0
     }
 }
 
 fn bytes(frame: &CapturedFrame) -> &[u8] {
     frame.bytes.get(..frame.captured as usize).unwrap_or(&frame.bytes)
+}
+
+fn decode(frame: &CapturedFrame) -> Summary {
+    if let Ok(packet) = LaxSlicedPacket::from_ethernet(bytes(frame))
+        && let Some(summary) = summarize(&packet)
+    {
+        return summary;
+    }
+    Summary { text: "undecodable frame".to_owned(), ..Summary::default() }
 }
 
 fn summarize(packet: &LaxSlicedPacket<'_>) -> Option<Summary> {
@@ -82,44 +94,31 @@ fn summarize(packet: &LaxSlicedPacket<'_>) -> Option<Summary> {
         LaxNetSlice::Ipv6(ip) => {
             (ip.header().source().into(), ip.header().destination().into(), ip.payload())
         }
-        LaxNetSlice::Arp(arp) => {
-            let address = |bytes: &[u8]| <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
-            let (from, to) =
-                (address(arp.sender_protocol_addr())?, address(arp.target_protocol_addr())?);
-            let kind = if arp.operation() == ArpOperation::REQUEST { "request" } else { "reply" };
-            return Some(Summary {
-                text: format!("arp {kind} {from} > {to}"),
-                addresses: vec![from, to],
-                ports: Vec::new(),
-            });
-        }
+        LaxNetSlice::Arp(arp) => return summarize_arp(arp),
     };
-    let (mut addresses, mut ports) = (vec![from, to], Vec::new());
-    let mut ends = |source, destination| {
-        ports = vec![source, destination];
-        format!("{} > {}", SocketAddr::new(from, source), SocketAddr::new(to, destination))
-    };
+
+    let mut addresses = vec![from, to];
+    let mut ports = Vec::new();
     let text = match &packet.transport {
         Some(TransportSlice::Tcp(tcp)) => {
-            let flags = [
-                (tcp.syn(), 'S'),
-                (tcp.fin(), 'F'),
-                (tcp.rst(), 'R'),
-                (tcp.psh(), 'P'),
-                (tcp.ack(), '.'),
-            ];
-            let flags: String =
-                flags.into_iter().filter_map(|(is_set, letter)| is_set.then_some(letter)).collect();
-            format!("tcp {} [{flags}]", ends(tcp.source_port(), tcp.destination_port()))
+            let source = SocketAddr::new(from, tcp.source_port());
+            let destination = SocketAddr::new(to, tcp.destination_port());
+            ports = vec![source.port(), destination.port()];
+            format!("tcp {source} > {destination} [{}]", tcp_flags(tcp))
         }
         Some(TransportSlice::Udp(udp)) => {
-            format!("udp {}", ends(udp.source_port(), udp.destination_port()))
+            let source = SocketAddr::new(from, udp.source_port());
+            let destination = SocketAddr::new(to, udp.destination_port());
+            ports = vec![source.port(), destination.port()];
+            format!("udp {source} > {destination}")
         }
         Some(TransportSlice::Icmpv4(icmp)) => format!("icmp {from} > {to} type {}", icmp.type_u8()),
         Some(TransportSlice::Icmpv6(icmp)) => {
-            let target =
-                icmp.payload().first_chunk::<16>().filter(|_| DISCOVERY.contains(&icmp.type_u8()));
-            addresses.extend(target.copied().map(IpAddr::from));
+            if DISCOVERY.contains(&icmp.type_u8())
+                && let Some(target) = icmp.payload().first_chunk::<16>()
+            {
+                addresses.push(IpAddr::from(*target));
+            }
             format!("icmpv6 {from} > {to} type {}", icmp.type_u8())
         }
         None if [IpNumber::IPV4, IpNumber::IPV6].contains(&payload.ip_number) => {
@@ -131,4 +130,23 @@ fn summarize(packet: &LaxSlicedPacket<'_>) -> Option<Summary> {
         None => format!("protocol {} {from} > {to}", payload.ip_number.0),
     };
     Some(Summary { text, addresses, ports })
+}
+
+fn summarize_arp(arp: &ArpPacketSlice<'_>) -> Option<Summary> {
+    let from = IpAddr::from(<[u8; 4]>::try_from(arp.sender_protocol_addr()).ok()?);
+    let to = IpAddr::from(<[u8; 4]>::try_from(arp.target_protocol_addr()).ok()?);
+    let kind = if arp.operation() == ArpOperation::REQUEST { "request" } else { "reply" };
+
+    Some(Summary {
+        text: format!("arp {kind} {from} > {to}"),
+        addresses: vec![from, to],
+        ports: Vec::new(),
+    })
+}
+
+/// The flags in tcpdump's notation.
+fn tcp_flags(tcp: &TcpSlice<'_>) -> String {
+    let flags =
+        [(tcp.syn(), 'S'), (tcp.fin(), 'F'), (tcp.rst(), 'R'), (tcp.psh(), 'P'), (tcp.ack(), '.')];
+    flags.into_iter().filter_map(|(is_set, letter)| is_set.then_some(letter)).collect()
 }

@@ -22,21 +22,26 @@ pub(crate) fn header() -> Vec<u8> {
 
 /// `time` is since the Unix epoch.
 pub(crate) fn packet(time: Duration, frame: &CapturedFrame, comment: &str) -> Vec<u8> {
-    let (micros, mut rest) = (time.as_micros() as u64, super::bytes(frame).to_vec());
-    let fields = [0, (micros >> 32) as u32, micros as u32, rest.len() as u32, frame.length];
+    let micros = time.as_micros() as u64;
+    let data = super::bytes(frame);
+    let fields = [0, (micros >> 32) as u32, micros as u32, data.len() as u32, frame.length];
+
+    let mut rest = data.to_vec();
     rest.resize(rest.len().next_multiple_of(4), 0);
+
     rest.put_u16_le(OPT_COMMENT);
     rest.put_u16_le(comment.len() as u16);
     rest.put_slice(comment.as_bytes());
     rest.resize(rest.len().next_multiple_of(4), 0);
     rest.put_u32_le(OPT_END);
+
     block(ENHANCED_PACKET, &fields, &rest)
 }
 
 fn block(kind: u32, fields: &[u32], rest: &[u8]) -> Vec<u8> {
     let length = (12 + 4 * fields.len() + rest.len()) as u32;
     let mut block: Vec<u8> =
-        [kind, length].iter().chain(fields).flat_map(|it| it.to_le_bytes()).collect();
+        [kind, length].iter().chain(fields).flat_map(|word| word.to_le_bytes()).collect();
     block.put_slice(rest);
     block.put_u32_le(length);
     block

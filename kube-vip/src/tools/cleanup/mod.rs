@@ -15,8 +15,7 @@ use crate::drivers::dataplane;
 use crate::features;
 use crate::linux::netlink::delete_clsact;
 use crate::linux::state_file;
-use crate::plan::HeldAddress;
-use crate::sources::links;
+use crate::sources::links::{self, Links};
 use crate::status::{self, InstanceLock, LockError};
 
 pub use self::running::Running;
@@ -44,19 +43,9 @@ pub fn instances(run_dir: &Path) -> anyhow::Result<BTreeSet<String>> {
 /// # Errors
 /// The agent is running; nothing is removed then. Removal errors are returned in [`Cleaned::failed`].
 pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
-    let lock = InstanceLock::acquire(run_dir, instance).map_err(|error| match error {
-        LockError::InstanceTaken { holder, .. } => {
-            // Older agents wrote their container's PID into the lock file, not the host's.
-            let living = dataplane::living(instance).and_then(|living| living.pid);
-            Running::new(instance, living.or(holder.pid)).into()
-        }
-        other => anyhow::Error::from(other),
-    })?;
-    // An older or sandboxed agent may hold no lock that is visible here.
-    if let Some(living) = dataplane::living(instance) {
-        return Err(Running::new(instance, living.pid).into());
-    }
+    let lock = lock_stopped_instance(run_dir, instance)?;
     let mut cleaned = Cleaned { instance: instance.to_owned(), ..Cleaned::default() };
+
     // Remove routes first, so that traffic stops arriving.
     match table::remove_left(run_dir, instance).await {
         Ok(removed) => cleaned.removed.extend(removed),
@@ -66,55 +55,98 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
 
     // Without the programs, the kernel would answer for an address that another host owns.
     let addresses = Addresses::new(instance).clear().await;
+    remove_programs(instance, &links, &mut cleaned).await;
+    for held in addresses.removed {
+        cleaned.removed.push(format!("address {} of {}", held.address, held.interface));
+    }
+    for error in addresses.errors {
+        cleaned.failed.push(format!("{:#}", anyhow::Error::from(error)));
+    }
 
-    let left = dataplane::remove_left(instance, links.keys());
-    cleaned.removed.extend(left.removed);
-    cleaned.failed.extend(left.failed);
-    for ifindex in left.qdiscs {
-        let name = links.iter().find(|(_, link)| link.index == ifindex);
-        let what = format!("clsact qdisc of {}", name.map_or("an interface", |(name, _)| name));
+    remove_features(instance, &links, &mut cleaned).await;
+
+    // Remove the rules only after the addresses that they fence.
+    remove_rules(instance, &mut cleaned);
+    cleaned.removed.extend(dataplane::Sysctls::new(run_dir, instance).close());
+    cleaned.removed.extend(dataplane::PortReservation::new(run_dir, instance).release());
+
+    remove_files(run_dir, instance, &mut cleaned)?;
+    drop(lock);
+    // This fails while other instances use the directory.
+    let _ = std::fs::remove_dir(run_dir);
+    Ok(cleaned)
+}
+
+/// Fails with [`Running`] if the instance's agent runs.
+fn lock_stopped_instance(run_dir: &Path, instance: &str) -> anyhow::Result<InstanceLock> {
+    let lock = InstanceLock::acquire(run_dir, instance).map_err(|error| match error {
+        LockError::InstanceTaken { holder, .. } => {
+            // Older agents wrote their container's PID into the lock file, not the host's.
+            let living = dataplane::living(instance).and_then(|living| living.pid);
+            Running::new(instance, living.or(holder.pid)).into()
+        }
+        other => anyhow::Error::from(other),
+    })?;
+
+    // An older or sandboxed agent may hold no lock that is visible here.
+    if let Some(living) = dataplane::living(instance) {
+        return Err(Running::new(instance, living.pid).into());
+    }
+    Ok(lock)
+}
+
+async fn remove_programs(instance: &str, links: &Links, cleaned: &mut Cleaned) {
+    let report = dataplane::remove_left(instance, links.keys());
+    cleaned.removed.extend(report.removed);
+    cleaned.failed.extend(report.failed);
+
+    for ifindex in report.qdiscs {
+        let link = links.iter().find(|(_, link)| link.index == ifindex);
+        let what = format!("clsact qdisc of {}", link.map_or("an interface", |(name, _)| name));
         match delete_clsact(ifindex).await {
             Ok(()) => cleaned.removed.push(what),
             Err(error) => cleaned.failed.push(format!("{what}: {error}")),
         }
     }
-    let describe = |held: HeldAddress| format!("address {} of {}", held.address, held.interface);
-    cleaned.removed.extend(addresses.removed.into_iter().map(describe));
-    cleaned
-        .failed
-        .extend(addresses.errors.into_iter().map(|e| format!("{:#}", anyhow::Error::from(e))));
+}
+
+async fn remove_features(instance: &str, links: &Links, cleaned: &mut Cleaned) {
     for feature in features::ALL {
-        let Some((what, removal)) = (feature.clean_up)(instance, &links) else { continue };
+        let Some((what, removal)) = (feature.clean_up)(instance, links) else { continue };
         match removal.await {
-            Ok(found) => cleaned.removed.extend(found.then(|| what.to_owned())),
+            Ok(false) => {}
+            Ok(true) => cleaned.removed.push(what.to_owned()),
             Err(error) => cleaned.failed.push(format!("{what}: {error:#}")),
         }
     }
-    // Remove the rules only after the addresses that they fence.
+}
+
+fn remove_rules(instance: &str, cleaned: &mut Cleaned) {
     match dataplane::remove_rules(instance) {
         Ok(false) => {}
         Ok(true) => cleaned.removed.push("nftables rules".to_owned()),
         Err(error) => cleaned.failed.push(format!("nftables rules: {error}")),
     }
+
     match dataplane::DeliveryTables::new(instance).remove() {
         Ok(false) => {}
         Ok(true) => cleaned.removed.push("nftables rules for delivery".to_owned()),
         Err(error) => cleaned.failed.push(format!("nftables rules for delivery: {error}")),
     }
-    cleaned.removed.extend(dataplane::Sysctls::new(run_dir, instance).close());
-    cleaned.removed.extend(dataplane::PortReservation::new(run_dir, instance).release());
-    let left =
+}
+
+fn remove_files(run_dir: &Path, instance: &str, cleaned: &mut Cleaned) -> anyhow::Result<()> {
+    let mut results =
         status::remove_left(run_dir, instance).context("failed to list sockets and locks")?;
-    let saved = state_file::remove_all(run_dir, instance).into_iter();
-    let saved = saved.map(|(path, result)| (path, result.map_err(|error| error.to_string())));
-    for (path, result) in left.into_iter().chain(saved) {
+    for (path, result) in state_file::remove_all(run_dir, instance) {
+        results.push((path, result.map_err(|error| error.to_string())));
+    }
+
+    for (path, result) in results {
         match result {
             Ok(()) => cleaned.removed.push(path.display().to_string()),
             Err(error) => cleaned.failed.push(format!("{}: {error}", path.display())),
         }
     }
-    drop(lock);
-    // Other instances may be using it.
-    let _ = std::fs::remove_dir(run_dir);
-    Ok(cleaned)
+    Ok(())
 }

@@ -40,6 +40,7 @@ impl fmt::Display for Running {
             Some(pid) => write!(f, " (pid {pid})")?,
             None => f.write_str(" (in another PID namespace)")?,
         }
+
         f.write_str(", so it cannot be cleaned up; ")?;
         match (&self.supervisor, self.pid) {
             (Supervisor::Kubelet, _) | (Supervisor::Unknown, None) => f.write_str(
@@ -57,20 +58,22 @@ impl fmt::Display for Running {
 
 /// Identifies the supervisor from the contents of `/proc/PID/cgroup`.
 fn supervisor(groups: &str) -> Supervisor {
-    let names = || groups.lines().flat_map(|line| line.split('/'));
-    if names().any(|name| name.starts_with("kubepods")) {
+    let names: Vec<&str> = groups.lines().flat_map(|line| line.split('/')).collect();
+    if names.iter().any(|name| name.starts_with("kubepods")) {
         return Supervisor::Kubelet;
     }
+
     // `docker-ID.scope` under systemd, `docker/ID` otherwise; Podman has `libpod-ID.scope`.
     for (program, prefix) in [("docker", "docker-"), ("podman", "libpod-")] {
-        let id = names().find_map(|name| name.strip_prefix(prefix)?.strip_suffix(".scope"));
+        let id = names.iter().find_map(|name| name.strip_prefix(prefix)?.strip_suffix(".scope"));
         if let Some(id) = id {
             return Supervisor::Container(program, short(id));
         }
     }
-    if let Some(id) = names().skip_while(|name| *name != "docker").nth(1) {
+    if let Some(id) = names.iter().skip_while(|name| **name != "docker").nth(1) {
         return Supervisor::Container("docker", short(id));
     }
+
     let unit = groups.lines().find_map(|line| line.rsplit('/').next()?.strip_suffix(".service"));
     unit.map_or(Supervisor::Unknown, |unit| Supervisor::Unit(unit.to_owned()))
 }

@@ -20,12 +20,15 @@ use tokio_rustls::rustls::server::ParsedCertificate;
 use super::network::connect;
 use crate::config::{Config, Trust};
 use crate::linux::tls;
-use crate::settings::{ElectionBackend, Manager};
+use crate::settings::{ElectionBackend, Manager, Services};
 use crate::sources::kubernetes::balancers::{TakenLeases, find_latecomers};
 use crate::sources::kubernetes::lease_name;
 use crate::status::{Code, Condition, HOST, Severity};
 
 const API_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// API group and resource.
+const LEASES: (&str, &str) = ("coordination.k8s.io", "leases");
 
 pub(super) async fn check(
     manager: &Manager,
@@ -35,86 +38,140 @@ pub(super) async fn check(
 ) -> Result<Vec<Condition>> {
     let client = match client(access).await {
         Ok(client) => client,
-        Err(error) => {
-            // On the first node of a cluster, kube-vip is installed before the API server.
-            let is_needed = is_running || manager.control_plane.is_none();
-            let fix = if is_ca_certificate_error(error.as_ref()) {
-                "the API server presents a CA certificate; give it a server certificate"
-            } else if is_running && access.server().is_some() {
-                "start the API server, or restore this node's path to it"
-            } else {
-                "start the API server, or pass the right kubeconfig with --k8sConfigPath"
-            };
-            return Ok(vec![
-                Code::ApiUnreachable
-                    .condition(HOST, format!("failed to reach the API server: {error:#}"), fix)
-                    .error_if(is_needed),
-            ]);
-        }
+        Err(error) => return Ok(vec![api_unreachable(&error, manager, access, is_running)]),
     };
+
     let leases = leases(manager)?;
-    let needed = permissions(manager, &leases);
-    let reviews: Vec<_> = needed.iter().map(|permission| is_covered(permission, &client)).collect();
-    let granted = try_join_all(reviews).await?;
-    let missing: Vec<_> =
-        needed.iter().zip(granted).filter(|it| !it.1).map(|it| it.0.to_string()).collect();
-    if !missing.is_empty() {
-        let evidence = format!("these credentials may not {}", missing.join(", "));
-        let flag = match &manager.services {
-            Some(it) if it.metallb.is_some() => " --metallb",
-            Some(it) if it.pools.is_some() => " --pools",
-            _ => "",
-        };
-        let mut fix = format!("kube-vip manifest rbac{flag} | kubectl apply -f -");
-        if manager.control_plane.is_some() {
-            fix.push_str("  # during kubeadm init, give the static Pod super-admin.conf instead");
-        }
-        return Ok(vec![Code::PermissionDenied.condition(HOST, evidence, fix)]);
+    if let Some(condition) = missing_permissions(&client, manager, &leases).await? {
+        return Ok(vec![condition]);
     }
+
     let mut found = Vec::new();
     let is_left_to_go = manager.control_plane.is_none() && TakenLeases::of(config).services;
-    for (namespace, name) in &leases {
-        if !is_left_to_go && inspect::is_vacant(&client, namespace, name).await? {
-            found.push(
-                Code::LeaseVacant
-                    .condition(
-                        name,
-                        format!("the Lease {namespace}/{name} has no live holder"),
-                        "start an agent on a healthy node; `kubectl vip doctor` checks them all",
-                    )
-                    .error_if(is_running),
-            );
-        }
+    if !is_left_to_go {
+        found.extend(vacant_leases(&client, &leases, is_running).await?);
     }
-    if let Some(plane) = &manager.control_plane {
-        let nodes = inspect::control_plane_addresses(&client).await?;
-        for (node, vip) in nodes.iter().filter(|(_, address)| plane.vips.contains(address)) {
-            found.push(Code::NodeHasVip.condition(
-                node,
-                format!("the Node {node} has the VIP {vip} as its InternalIP, so its traffic goes to the VIP's owner"),
-                format!("restart the kubelet on {node} with --node-ip set to that host's own address"),
-            ));
-        }
-    }
-    if let Some(services) = manager.services.as_ref().filter(|it| it.writes && it.metallb.is_none())
+    found.extend(nodes_with_vip(&client, manager).await?);
+
+    if let Some(services) = &manager.services
+        && services.writes
+        && services.metallb.is_none()
     {
         if is_running {
             found.extend(find_latecomers(&client, access.installation(), config).await?);
         }
+        found.extend(other_status_writers(&client, services, config).await?);
+    }
+    Ok(found)
+}
 
-        let serves = |class: Option<&str>| services.class.serves(class);
-        for (writer, example) in
-            inspect::other_status_writers(&client, services.namespace.as_deref(), serves).await?
-        {
-            if is_left(config, &example) {
-                continue;
-            }
-            found.push(Code::OtherLoadBalancer.condition(
-                &writer,
-                format!("{writer} last wrote the load balancer status of {example}"),
-                "remove that load balancer (K3s: --disable servicelb), or give its Services a loadBalancerClass",
-            ));
+fn api_unreachable(
+    error: &anyhow::Error,
+    manager: &Manager,
+    access: &Access,
+    is_running: bool,
+) -> Condition {
+    let fix = if is_ca_certificate_error(error.as_ref()) {
+        "the API server presents a CA certificate; give it a server certificate"
+    } else if is_running && access.server().is_some() {
+        "start the API server, or restore this node's path to it"
+    } else {
+        "start the API server, or pass the right kubeconfig with --k8sConfigPath"
+    };
+
+    // On the first node of a cluster, kube-vip is installed before the API server.
+    let is_needed = is_running || manager.control_plane.is_none();
+    Code::ApiUnreachable
+        .condition(HOST, format!("failed to reach the API server: {error:#}"), fix)
+        .error_if(is_needed)
+}
+
+async fn missing_permissions(
+    client: &Client,
+    manager: &Manager,
+    leases: &[(String, String)],
+) -> Result<Option<Condition>> {
+    let needed = permissions(manager, leases);
+    let reviews: Vec<_> = needed.iter().map(|permission| is_covered(permission, client)).collect();
+    let granted = try_join_all(reviews).await?;
+
+    let mut missing = Vec::new();
+    for (permission, is_granted) in needed.iter().zip(granted) {
+        if !is_granted {
+            missing.push(permission.to_string());
         }
+    }
+    if missing.is_empty() {
+        return Ok(None);
+    }
+
+    let flag = match &manager.services {
+        Some(services) if services.metallb.is_some() => " --metallb",
+        Some(services) if services.pools.is_some() => " --pools",
+        _ => "",
+    };
+    let mut fix = format!("kube-vip manifest rbac{flag} | kubectl apply -f -");
+    if manager.control_plane.is_some() {
+        fix.push_str("  # during kubeadm init, give the static Pod super-admin.conf instead");
+    }
+
+    let evidence = format!("these credentials may not {}", missing.join(", "));
+    Ok(Some(Code::PermissionDenied.condition(HOST, evidence, fix)))
+}
+
+async fn vacant_leases(
+    client: &Client,
+    leases: &[(String, String)],
+    is_running: bool,
+) -> Result<Vec<Condition>> {
+    let mut found = Vec::new();
+    for (namespace, name) in leases {
+        if inspect::is_vacant(client, namespace, name).await? {
+            let condition = Code::LeaseVacant.condition(
+                name,
+                format!("the Lease {namespace}/{name} has no live holder"),
+                "start an agent on a healthy node; `kubectl vip doctor` checks them all",
+            );
+            found.push(condition.error_if(is_running));
+        }
+    }
+    Ok(found)
+}
+
+async fn nodes_with_vip(client: &Client, manager: &Manager) -> Result<Vec<Condition>> {
+    let Some(plane) = &manager.control_plane else { return Ok(Vec::new()) };
+    let nodes = inspect::control_plane_addresses(client).await?;
+
+    let mut found = Vec::new();
+    for (node, vip) in nodes.iter().filter(|(_, address)| plane.vips.contains(address)) {
+        found.push(Code::NodeHasVip.condition(
+            node,
+            format!("the Node {node} has the VIP {vip} as its InternalIP, so its traffic goes to the VIP's owner"),
+            format!("restart the kubelet on {node} with --node-ip set to that host's own address"),
+        ));
+    }
+    Ok(found)
+}
+
+async fn other_status_writers(
+    client: &Client,
+    services: &Services,
+    config: &Config,
+) -> Result<Vec<Condition>> {
+    let serves = |class: Option<&str>| services.class.serves(class);
+    let writers =
+        inspect::other_status_writers(client, services.namespace.as_deref(), serves).await?;
+
+    let mut found = Vec::new();
+    for (writer, example) in writers {
+        if is_left(config, &example) {
+            continue;
+        }
+        found.push(Code::OtherLoadBalancer.condition(
+            &writer,
+            format!("{writer} last wrote the load balancer status of {example}"),
+            "remove that load balancer (K3s: --disable servicelb), or give its Services a loadBalancerClass",
+        ));
     }
     Ok(found)
 }
@@ -136,16 +193,16 @@ pub(in crate::tools) async fn client(access: &Access) -> Result<Client> {
 
 /// The namespace and name of the Lease that the agent always campaigns for, if any.
 fn leases(manager: &Manager) -> Result<Vec<(String, String)>> {
-    let plane = manager
-        .control_plane
-        .iter()
-        .filter(|it| it.elected && it.agreement == ElectionBackend::Lease);
-    let services = manager
-        .services
-        .iter()
-        .filter(|it| it.elected && !it.elect_each && manager.control_plane.is_none());
-    let names = plane.map(|it| &it.lease).chain(services.map(|it| &it.lease)).map(lease_name);
-    names.map(|name| name.map(|it| (it.namespace.to_string(), it.name.to_string()))).collect()
+    let lease = match (&manager.control_plane, &manager.services) {
+        (Some(plane), _) if plane.elected && plane.agreement == ElectionBackend::Lease => {
+            &plane.lease
+        }
+        (None, Some(services)) if services.elected && !services.elect_each => &services.lease,
+        _ => return Ok(Vec::new()),
+    };
+
+    let lease = lease_name(lease)?;
+    Ok(vec![(lease.namespace, lease.name)])
 }
 
 /// Whether the permission is granted, or one that the agent uses in its place.
@@ -168,66 +225,79 @@ async fn is_covered(permission: &Permission, client: &Client) -> Result<bool> {
 /// The permissions for which the agent has no fallback.
 fn permissions(manager: &Manager, leases: &[(String, String)]) -> Vec<Permission> {
     let mut all = Vec::new();
-    let mut need = |verbs: &[&'static str],
-                    group,
-                    resource,
-                    namespace: Option<&String>,
-                    name: Option<&String>| {
-        all.extend(verbs.iter().map(|verb| Permission {
-            verb,
-            group,
-            resource,
-            namespace: namespace.cloned(),
-            name: name.cloned(),
-        }));
-    };
     for (namespace, name) in leases {
-        need(&["get", "update"], "coordination.k8s.io", "leases", Some(namespace), Some(name));
-        need(&["create"], "coordination.k8s.io", "leases", Some(namespace), None);
+        let namespace = Some(namespace.as_str());
+        require(&mut all, &["get", "update"], LEASES, namespace, Some(name));
+        require(&mut all, &["create"], LEASES, namespace, None);
     }
-    if manager.control_plane.as_ref().is_some_and(|it| it.balancer.is_some()) {
-        need(&["list", "watch"], "", "nodes", None, None);
+    if manager.control_plane.as_ref().is_some_and(|plane| plane.balancer.is_some()) {
+        require(&mut all, &["list", "watch"], ("", "nodes"), None, None);
     }
-    if let Some(services) = &manager.services {
-        let namespace = services.namespace.as_ref();
-        need(&["list", "watch"], "", "services", namespace, None);
-        need(&["list", "watch"], "discovery.k8s.io", "endpointslices", namespace, None);
-        if services.writes {
-            need(&["update"], "", "services/status", namespace, None);
-        }
-        if let Some(pools) = &services.pools {
-            let [place, name] = [&pools.namespace, &pools.name].map(ToString::to_string);
-            need(&["list", "watch"], "", "configmaps", Some(&place), Some(&name));
-            need(&["patch"], "", "services", namespace, None);
-        }
-        if services.elect_each {
-            need(&["get", "create", "update"], "coordination.k8s.io", "leases", namespace, None);
-        }
+
+    let Some(services) = &manager.services else { return all };
+    let namespace = services.namespace.as_deref();
+    require(&mut all, &["list", "watch"], ("", "services"), namespace, None);
+    require(&mut all, &["list", "watch"], ("discovery.k8s.io", "endpointslices"), namespace, None);
+
+    if services.writes {
+        require(&mut all, &["update"], ("", "services/status"), namespace, None);
+    }
+    if let Some(pools) = &services.pools {
+        require(
+            &mut all,
+            &["list", "watch"],
+            ("", "configmaps"),
+            Some(&pools.namespace),
+            Some(&pools.name),
+        );
+        require(&mut all, &["patch"], ("", "services"), namespace, None);
+    }
+    if services.elect_each {
+        require(&mut all, &["get", "create", "update"], LEASES, namespace, None);
     }
     all
+}
+
+/// Adds a permission for each verb.
+fn require(
+    permissions: &mut Vec<Permission>,
+    verbs: &[&'static str],
+    (group, resource): (&'static str, &'static str),
+    namespace: Option<&str>,
+    name: Option<&str>,
+) {
+    permissions.extend(verbs.iter().map(|verb| Permission {
+        verb,
+        group,
+        resource,
+        namespace: namespace.map(str::to_owned),
+        name: name.map(str::to_owned),
+    }));
 }
 
 /// Compares the local API server's certificate with the VIPs and their DNS names.
 pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Vec<Condition>> {
     let Some(plane) = &manager.control_plane else { return Ok(Vec::new()) };
     let own = config.local_peer.addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
-    let (server, mut found) = (SocketAddr::new(own, plane.port), Vec::new());
+    let server = SocketAddr::new(own, plane.port);
     let connector =
         TlsConnector::from(tls::Settings::new(Trust::Anybody).get().map_err(anyhow::Error::msg)?);
     let names: Vec<String> =
         plane.vips.iter().map(ToString::to_string).chain(plane.names.clone()).collect();
+
+    let mut found = Vec::new();
     let mut has_alias = false;
     for text in &names {
         let name = ServerName::try_from(text.clone())?;
         let stream =
             connect(server).await.with_context(|| format!("failed to connect to {server}"))?;
         let stream = connector.connect(name.clone(), stream).await?;
-        let certificate = stream
-            .get_ref()
-            .1
+        let (_, session) = stream.get_ref();
+        let certificate = session
             .peer_certificates()
             .and_then(<[_]>::first)
             .context("the server sent no certificate")?;
+
         if let Err(error) = verify_server_name(&ParsedCertificate::try_from(certificate)?, &name) {
             has_alias |= presents_alias(&error, &config.local_peer.id);
             found.push(Code::CertificateMismatch.condition(
@@ -237,8 +307,11 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
             ));
         }
     }
+
     if found.len() == names.len() && !has_alias {
-        found.iter_mut().for_each(|finding| finding.severity = Severity::Error);
+        for finding in &mut found {
+            finding.severity = Severity::Error;
+        }
     }
     Ok(found)
 }
@@ -249,7 +322,7 @@ fn presents_alias(error: &TlsError, host: &str) -> bool {
         return true;
     };
     let mut names =
-        presented.iter().filter_map(|it| it.strip_prefix("DnsName(\"")?.strip_suffix("\")"));
+        presented.iter().filter_map(|name| name.strip_prefix("DnsName(\"")?.strip_suffix("\")"));
     names.any(|name| {
         !["kubernetes", "localhost", host].contains(&name)
             && !name.starts_with("kubernetes.default")

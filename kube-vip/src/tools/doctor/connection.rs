@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
 
-use super::network::{MAX_TARGETS, duplicates};
+use super::network::{MAX_TARGETS, duplicates, segment};
 use super::{Running, Subject};
 use crate::config::DISCARD_PORT;
 use crate::connections::{
@@ -41,22 +41,38 @@ pub(crate) struct Examination {
     answers: BTreeMap<IpAddr, Option<Mac>>,
 }
 
+/// The results for the backends of one port. The arrays are indexed like [`HOST_STEPS`].
+#[derive(Default)]
+struct PortResults {
+    /// The backends that have passed each step.
+    passed: [Vec<String>; 5],
+    /// The findings and omissions of each step.
+    outcomes: [Vec<Outcome>; 5],
+    unprobed: Vec<String>,
+    untraced: Vec<String>,
+}
+
 /// Examines a sample of all frontends, and returns what fails.
 pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Result<Vec<Condition>> {
     let inputs = running.connections.inputs();
+
+    // The first port of each name precedes all further ports.
     let mut names = BTreeSet::new();
     let (mut ports, further): (Vec<_>, Vec<_>) =
         inputs.all_ports().partition(|port| names.insert(inputs.name(*port)));
     ports.extend(further);
-    let mut found = Vec::from_iter((ports.len() > MAX_TARGETS).then(|| {
+
+    let mut found = Vec::new();
+    if ports.len() > MAX_TARGETS {
         let evidence = format!("probed {MAX_TARGETS} of {} ports", ports.len());
-        Code::NotChecked
-            .condition(HOST, evidence, "`kube-vip doctor NAMESPACE/NAME` probes any other")
-            .under(Topic::Backend)
-    }));
+        let remedy = "`kube-vip doctor NAMESPACE/NAME` probes any other";
+        found.push(Code::NotChecked.condition(HOST, evidence, remedy).under(Topic::Backend));
+    }
+
     let examination = Examination::run(subject, running, ports).await?;
     let silent = examination.answers.iter().filter(|(_, mac)| mac.is_none());
     found.extend(silent.map(|(address, _)| no_answer(subject, *address)));
+
     for port in &examination.ports {
         found.extend(no_backend(&inputs, *port));
         let backends = examination.verdicts.of(*port);
@@ -92,7 +108,9 @@ impl Examination {
             port.address().port() != DISCARD_PORT || vip.is_none_or(|vip| !vip.egress)
         });
         ports.truncate(MAX_TARGETS);
-        let (inputs, mut peers) = (running.connections.inputs(), BTreeSet::new());
+
+        let inputs = running.connections.inputs();
+        let mut peers = BTreeSet::new();
         let mut remote = Vec::new();
         for port in &ports {
             for backend in inputs.backends(*port).into_values() {
@@ -104,23 +122,18 @@ impl Examination {
                 }
             }
         }
-        let elsewhere = ports
-            .iter()
-            .map(|port| port.address().ip())
-            .filter(|vip| running.owned_elsewhere.contains(vip));
-        let segment =
-            |vip| Segment::of(vip, subject.links.get(subject.config.interface_of(&vip)?)?);
-        let asked: BTreeMap<_, _> =
-            elsewhere.filter_map(|vip| Some((vip, segment(vip)?))).collect();
-        let (addresses, remote) =
-            (Vec::from_iter(asked.keys().copied()), &remote[..remote.len().min(MAX_TARGETS)]);
+        remote.truncate(MAX_TARGETS);
+
+        let segments = foreign_vip_segments(subject, running, &ports);
+        let addresses = Vec::from_iter(segments.keys().copied());
         let probes: Vec<_> =
-            remote.iter().map(|(port, it)| probe_remotely(&inputs, *port, *it)).collect();
+            remote.iter().map(|(port, backend)| probe_remotely(&inputs, *port, *backend)).collect();
         let (verdicts, results, answers) = tokio::join!(
             running.connections.examine(ports.clone(), peers),
             join_all(probes),
-            spawn_blocking(move || duplicates::probe_all(&asked)),
+            spawn_blocking(move || duplicates::probe_all(&segments)),
         );
+
         let answers = answers??;
         let answers = addresses.into_iter().map(|vip| (vip, answers.get(&vip).copied())).collect();
         let remote =
@@ -153,25 +166,11 @@ impl Examination {
         status: &Status,
         duplicates: &[Condition],
     ) -> Vec<Step> {
-        let mut steps = Vec::new();
-        for service in &status.services {
-            let name = format!("{}/{}", service.namespace, service.name);
-            let passed =
-                (!service.addresses.is_empty()).then(|| Outcome::Passed(list(&service.addresses)));
-            let problems = diagnosis::service(service).into_iter().map(Outcome::Finding);
-            steps.extend(passed.into_iter().chain(problems).map(|it| step(&name, "address", it)));
-        }
-        let names = list(&Vec::from_iter(
-            status.services.iter().map(|service| format!("{}/{}", service.namespace, service.name)),
-        ));
-        for feature in features::ALL.iter().filter(|_| !status.services.is_empty()) {
-            let findings = (feature.diagnose)(status).into_iter().map(Outcome::Finding);
-            steps.extend(findings.map(|outcome| step(&names, feature.name, outcome)));
-        }
-        let addresses = self.ports.iter().map(|port| port.address().ip());
-        for address in
-            BTreeSet::from_iter(addresses.chain(status.vips.iter().map(|vip| vip.address)))
-        {
+        let mut steps = service_steps(status);
+
+        let mut addresses = BTreeSet::from_iter(self.ports.iter().map(|port| port.address().ip()));
+        addresses.extend(status.vips.iter().map(|vip| vip.address));
+        for address in addresses {
             if let Some(vip) = status.vips.iter().find(|vip| vip.address == address) {
                 steps.extend(self.address_steps(subject, status, vip, duplicates));
                 if steps.last().is_some_and(Step::fails) {
@@ -203,95 +202,117 @@ impl Examination {
             (None, Some(owner), _) => Outcome::Passed(owner.clone()),
             (None, None, _) => Outcome::Skipped("this election does not tell who it is".to_owned()),
         };
-        let duplicates =
-            duplicates.iter().filter(|finding| finding.subject == address.to_string()).cloned();
-        let problems = duplicates
-            .chain(diagnosis::conflicts(status, vip))
-            .chain(super::host::outside_network(subject, address));
-        let problem = problems.filter(|finding| finding.severity != Severity::Note).min();
-        let announcement = match (problem, &vip.route, self.answers.get(&address)) {
-            (Some(finding), ..) => Outcome::Finding(finding),
-            (None, Some(route), _) => match diagnosis::routers(status).into_iter().min() {
-                Some(finding) => Outcome::Finding(finding),
-                None if route.announced => {
-                    Outcome::Passed("this host announces a route".to_owned())
-                }
-                None => Outcome::Skipped("this host announces no route".to_owned()),
-            },
-            (None, None, Some(Some(mac))) => {
-                Outcome::Passed(format!("{mac} answers on {}", vip.interface))
-            }
-            (None, None, Some(None)) => Outcome::Finding(no_answer(subject, address)),
-            (None, None, None) if vip.owned => {
-                Outcome::Passed(format!("no other host answers on {}", vip.interface))
-            }
-            (None, None, None) => Outcome::Skipped("run this on the owner".to_owned()),
-        };
+
         let name = match address {
             _ if vip.route.is_some() => "routing",
             IpAddr::V4(_) => "ARP",
             IpAddr::V6(_) => "NDP",
         };
+        let announcement = self.announcement(subject, status, vip, duplicates);
         vec![step(&address, "owner", owner), step(&address, name, announcement)]
     }
 
-    fn port_steps(&self, running: &Running, status: &Status, port: Port) -> Vec<Step> {
-        let mut outcomes: [Vec<Outcome>; 5] = Default::default();
-        let mut passed: [Vec<String>; 5] = Default::default();
-        let (mut unprobed, mut untraced) = (Vec::new(), Vec::new());
-        for backend in self.inputs.backends(port).into_values() {
-            let mut label = self.label(port, &backend);
-            let Some(verdict) = self.verdicts.verdict(port, backend.address) else {
-                match self.remote.get(&(port, backend.address)) {
-                    Some(Some(finding)) => {
-                        outcomes[LISTENER].push(Outcome::Finding(finding.clone()));
-                    }
-                    Some(None) => {
-                        passed[LISTENER].push(label.clone());
-                        untraced.push(label);
-                    }
-                    None => unprobed.push(label),
+    fn announcement(
+        &self,
+        subject: &Subject,
+        status: &Status,
+        vip: &VipStatus,
+        duplicates: &[Condition],
+    ) -> Outcome {
+        let address = vip.address;
+        let duplicates =
+            duplicates.iter().filter(|finding| finding.subject == address.to_string()).cloned();
+        let problems = duplicates
+            .chain(diagnosis::conflicts(status, vip))
+            .chain(super::host::outside_network(subject, address));
+        if let Some(finding) = problems.filter(|finding| finding.severity != Severity::Note).min() {
+            return Outcome::Finding(finding);
+        }
+
+        if let Some(route) = &vip.route {
+            return match diagnosis::routers(status).into_iter().min() {
+                Some(finding) => Outcome::Finding(finding),
+                None if route.announced => {
+                    Outcome::Passed("this host announces a route".to_owned())
                 }
-                continue;
+                None => Outcome::Skipped("this host announces no route".to_owned()),
             };
-            let reached = progress(port, &backend, verdict);
-            let first = if backend.route == Route::Proxy { FIREWALL } else { 0 };
-            for (step, passed) in passed.iter_mut().enumerate().take(reached).skip(first) {
-                if step == REPLY && matches!(verdict, Verdict::OnLinkOnly(_)) {
-                    label += " (to the link only)";
-                }
-                passed.push(label.clone());
+        }
+
+        match self.answers.get(&address) {
+            Some(Some(mac)) => Outcome::Passed(format!("{mac} answers on {}", vip.interface)),
+            Some(None) => Outcome::Finding(no_answer(subject, address)),
+            None if vip.owned => {
+                Outcome::Passed(format!("no other host answers on {}", vip.interface))
             }
-            match self.finding(port, backend.address) {
-                Some(finding) => outcomes[reached.min(REPLY)].push(Outcome::Finding(finding)),
-                None if reached < HOST_STEPS.len() && !(port.is_udp() && reached == REPLY) => {
-                    untraced.push(label);
-                }
-                None => {}
+            None => Outcome::Skipped("run this on the owner".to_owned()),
+        }
+    }
+
+    fn port_steps(&self, running: &Running, status: &Status, port: Port) -> Vec<Step> {
+        let mut results = PortResults::default();
+        for backend in self.inputs.backends(port).into_values() {
+            match self.verdicts.verdict(port, backend.address) {
+                Some(verdict) => self.add_verdict(&mut results, port, &backend, verdict),
+                None => self.add_remote_probe(&mut results, port, &backend),
             }
         }
+
         let (address, number, protocol) = port.key();
-        let frontend = status.frontends.iter().filter(|it| {
-            (it.address, it.port, &*it.protocol) == (address, number, protocol.name())
+        let frontends = status.frontends.iter().filter(|frontend| {
+            frontend.address == address
+                && frontend.port == number
+                && frontend.protocol == protocol.name()
         });
         let unhealthy =
-            frontend.flat_map(diagnosis::unhealthy).chain(no_backend(&self.inputs, port));
-        outcomes[LISTENER].extend(unhealthy.map(Outcome::Finding));
-        outcomes[REPLY]
-            .extend(running.blocked_replies.get(&address).cloned().map(Outcome::Finding));
-        let skipped = |reason, all: &[String]| {
-            (!all.is_empty()).then(|| Outcome::Skipped(format!("{reason} {}", list(all))))
-        };
-        outcomes[LISTENER].extend(skipped("no agent has probed", &unprobed));
-        outcomes[REPLY].extend(skipped("not traced for", &untraced));
+            frontends.flat_map(diagnosis::unhealthy).chain(no_backend(&self.inputs, port));
+        results.outcomes[LISTENER].extend(unhealthy.map(Outcome::Finding));
 
-        let all = HOST_STEPS.into_iter().zip(passed).zip(outcomes);
-        let steps = all.flat_map(|((name, passed), mut outcomes)| {
-            outcomes.dedup();
-            let passed = (!passed.is_empty()).then(|| Outcome::Passed(list(&passed)));
-            passed.into_iter().chain(outcomes).map(move |outcome| step(&port, name, outcome))
-        });
-        steps.collect()
+        if let Some(finding) = running.blocked_replies.get(&address) {
+            results.outcomes[REPLY].push(Outcome::Finding(finding.clone()));
+        }
+        results.into_steps(port)
+    }
+
+    fn add_verdict(
+        &self,
+        results: &mut PortResults,
+        port: Port,
+        backend: &Backend,
+        verdict: &Verdict,
+    ) {
+        let mut label = self.label(port, backend);
+        let reached = progress(port, backend, verdict);
+        let first = if backend.route == Route::Proxy { FIREWALL } else { 0 };
+
+        for (step, passed) in results.passed.iter_mut().enumerate().take(reached).skip(first) {
+            if step == REPLY && matches!(verdict, Verdict::OnLinkOnly(_)) {
+                label += " (to the link only)";
+            }
+            passed.push(label.clone());
+        }
+
+        let traceable_steps = if port.is_udp() { REPLY } else { HOST_STEPS.len() };
+        if let Some(finding) = self.finding(port, backend.address) {
+            results.outcomes[reached.min(REPLY)].push(Outcome::Finding(finding));
+        } else if reached < traceable_steps {
+            results.untraced.push(label);
+        }
+    }
+
+    /// Adds a backend for which no agent has a verdict.
+    fn add_remote_probe(&self, results: &mut PortResults, port: Port, backend: &Backend) {
+        let label = self.label(port, backend);
+        match self.remote.get(&(port, backend.address)) {
+            Some(Some(finding)) => {
+                results.outcomes[LISTENER].push(Outcome::Finding(finding.clone()));
+            }
+            Some(None) => {
+                results.passed[LISTENER].push(label.clone());
+                results.untraced.push(label);
+            }
+            None => results.unprobed.push(label),
+        }
     }
 
     fn label(&self, port: Port, backend: &Backend) -> String {
@@ -303,6 +324,71 @@ impl Examination {
             (_, None) => backend.address.to_string(),
         }
     }
+}
+
+impl PortResults {
+    fn into_steps(self, port: Port) -> Vec<Step> {
+        let Self { passed, mut outcomes, unprobed, untraced } = self;
+        if !unprobed.is_empty() {
+            outcomes[LISTENER]
+                .push(Outcome::Skipped(format!("no agent has probed {}", list(&unprobed))));
+        }
+        if !untraced.is_empty() {
+            outcomes[REPLY].push(Outcome::Skipped(format!("not traced for {}", list(&untraced))));
+        }
+
+        let mut steps = Vec::new();
+        for ((name, passed), mut outcomes) in HOST_STEPS.into_iter().zip(passed).zip(outcomes) {
+            if !passed.is_empty() {
+                steps.push(step(&port, name, Outcome::Passed(list(&passed))));
+            }
+            outcomes.dedup();
+            steps.extend(outcomes.into_iter().map(|outcome| step(&port, name, outcome)));
+        }
+        steps
+    }
+}
+
+/// The segment of each address among `ports` that a peer should answer for.
+fn foreign_vip_segments(
+    subject: &Subject,
+    running: &Running,
+    ports: &[Port],
+) -> BTreeMap<IpAddr, Segment> {
+    ports
+        .iter()
+        .map(|port| port.address().ip())
+        .filter(|vip| running.owned_elsewhere.contains(vip))
+        .filter_map(|vip| Some((vip, segment(subject, vip)?)))
+        .collect()
+}
+
+/// The steps for the Services' addresses, and for the optional features.
+fn service_steps(status: &Status) -> Vec<Step> {
+    let mut steps = Vec::new();
+    if status.services.is_empty() {
+        return steps;
+    }
+
+    let mut names = Vec::new();
+    for service in &status.services {
+        let name = format!("{}/{}", service.namespace, service.name);
+        if !service.addresses.is_empty() {
+            steps.push(step(&name, "address", Outcome::Passed(list(&service.addresses))));
+        }
+        for finding in diagnosis::service(service) {
+            steps.push(step(&name, "address", Outcome::Finding(finding)));
+        }
+        names.push(name);
+    }
+
+    let names = list(&names);
+    for feature in features::ALL {
+        for finding in (feature.diagnose)(status) {
+            steps.push(step(&names, feature.name, Outcome::Finding(finding)));
+        }
+    }
+    steps
 }
 
 /// How many of [`HOST_STEPS`] a backend has passed.
@@ -339,6 +425,7 @@ fn no_answer(subject: &Subject, address: IpAddr) -> Condition {
             fix,
         );
     }
+
     Code::OwnerSilent.condition(
         address,
         format!("the owner of {address} does not answer for it on {interface}"),
@@ -347,20 +434,27 @@ fn no_answer(subject: &Subject, address: IpAddr) -> Condition {
 }
 
 fn no_backend(inputs: &Inputs, port: Port) -> Option<Condition> {
-    let is_served = |it: &Frontend| it.served_by().values().any(|backend| backend.weight > 0);
-    let frontend = inputs.frontends.get(&port.key()).filter(|frontend| !is_served(frontend))?;
+    let frontend = inputs.frontends.get(&port.key())?;
+    if is_served(frontend) {
+        return None;
+    }
+
     let evidence = format!("{port} of {} has no ready backend", frontend.name);
-    Some(match inputs.service(port) {
-        Some(_) => Code::NoBackend.condition(
-            port,
-            evidence,
-            "run a Pod of this IP family; a named targetPort needs a container port with that name and protocol",
-        ),
-        None if inputs.frontends.values().any(|it| it.name == frontend.name && is_served(it)) => {
-            Code::NoBackend.condition(port, evidence, "add one of this IP family, if clients use it").with_severity(Severity::Note)
-        }
-        None => Code::NoBackend.condition(port, evidence, "add one that is not drained"),
-    })
+    if inputs.service(port).is_some() {
+        let remedy = "run a Pod of this IP family; a named targetPort needs a container port with that name and protocol";
+        return Some(Code::NoBackend.condition(port, evidence, remedy));
+    }
+    if inputs.frontends.values().any(|other| other.name == frontend.name && is_served(other)) {
+        let remedy = "add one of this IP family, if clients use it";
+        return Some(
+            Code::NoBackend.condition(port, evidence, remedy).with_severity(Severity::Note),
+        );
+    }
+    Some(Code::NoBackend.condition(port, evidence, "add one that is not drained"))
+}
+
+fn is_served(frontend: &Frontend) -> bool {
+    frontend.served_by().values().any(|backend| backend.weight > 0)
 }
 
 fn step(subject: &impl ToString, name: &str, outcome: Outcome) -> Step {

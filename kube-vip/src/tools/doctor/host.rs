@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::Subject;
-use crate::config::{LocalClients, is_link_local, is_network};
+use crate::config::{Config, LocalClients, is_link_local, is_network};
 use crate::drivers::dataplane::can_pin;
 use crate::drivers::dataplane::ebpf::cgroup::root;
 use crate::drivers::dataplane::ebpf::pins::{Pins, TCX_INGRESS};
@@ -32,23 +32,9 @@ pub(super) fn settings(subject: &Subject) -> Vec<Condition> {
         ));
     }
     if missing_for_ebpf().is_none() {
-        if !can_pin() {
-            found.push(Code::NoBpfFileSystem.condition(
-                HOST,
-                "/sys/fs/bpf is not a bpffs, so a restart ends connections, and `explain` and `capture` do not work",
-                "mount -t bpf -o mode=0700 bpf /sys/fs/bpf; a container needs it as a hostPath",
-            ));
-        }
-        if config.local_clients != LocalClients::None
-            && let Err(error) = root::find(config.cgroup_root.as_deref())
-        {
-            found.push(Code::NoCgroup.condition(
-                HOST,
-                format!("local clients go through the owner: {error}"),
-                "mount the host's /sys/fs/cgroup at /host/cgroup",
-            ));
-        }
+        found.extend(missing_mounts(config));
     }
+
     found.extend(strict_arp(subject));
     found.extend(config.vips.addresses().filter_map(|vip| outside_network(subject, *vip)));
     if missing_for_ebpf().is_none() {
@@ -58,20 +44,49 @@ pub(super) fn settings(subject: &Subject) -> Vec<Condition> {
     found
 }
 
+fn missing_mounts(config: &Config) -> Vec<Condition> {
+    let mut found = Vec::new();
+    if !can_pin() {
+        found.push(Code::NoBpfFileSystem.condition(
+            HOST,
+            "/sys/fs/bpf is not a bpffs, so a restart ends connections, and `explain` and `capture` do not work",
+            "mount -t bpf -o mode=0700 bpf /sys/fs/bpf; a container needs it as a hostPath",
+        ));
+    }
+
+    if config.local_clients != LocalClients::None
+        && let Err(error) = root::find(config.cgroup_root.as_deref())
+    {
+        found.push(Code::NoCgroup.condition(
+            HOST,
+            format!("local clients go through the owner: {error}"),
+            "mount the host's /sys/fs/cgroup at /host/cgroup",
+        ));
+    }
+    found
+}
+
 /// No client asks the link for an address outside its networks, unless the router has a route for it.
 pub(super) fn outside_network(
     Subject { config, links, .. }: &Subject,
     address: IpAddr,
 ) -> Option<Condition> {
-    config.vips.get(&address).filter(|vip| !vip.is_routed() && vip.macvlan.is_none())?;
+    let vip = config.vips.get(&address)?;
+    if vip.is_routed() || vip.macvlan.is_some() {
+        return None;
+    }
+
     let name = config.interface_of(&address)?;
-    let networks = links.get(name)?.addresses.iter().filter(|it| {
-        is_network(it) && it.addr().is_ipv4() == address.is_ipv4() && !is_link_local(it.addr())
+    let networks = links.get(name)?.addresses.iter().filter(|network| {
+        is_network(network)
+            && network.addr().is_ipv4() == address.is_ipv4()
+            && !is_link_local(network.addr())
     });
     let mut known = networks.clone().chain(&config.features.host.subnets);
     if known.any(|network| network.contains(&address)) || config.routes_of(&address).is_some() {
         return None;
     }
+
     let listed: Vec<_> = networks.map(|network| network.trunc().to_string()).collect();
     (!listed.is_empty()).then(|| {
         Code::AddressOffNetwork.condition(
@@ -86,14 +101,16 @@ pub(super) fn outside_network(
 fn merged_datagrams(subject: &Subject) -> Vec<Condition> {
     let devices = subject.config.interfaces().flat_map(|name| offloads::with_lower_devices(name));
     let merging = devices.filter(|name| offloads::is_on(name, "rx-gro-list").unwrap_or(false));
-    let finding = |name| {
-        Code::UdpCoalescing.condition(
+
+    let mut found = Vec::new();
+    for name in merging {
+        found.push(Code::UdpCoalescing.condition(
             &name,
             format!("{name} has rx-gro-list on, so bursts of UDP for another host lose datagrams"),
             format!("ethtool -K {name} rx-gro-list off"),
-        )
-    };
-    merging.map(finding).collect()
+        ));
+    }
+    found
 }
 
 /// The program on a bridge's ports relies on `br_netfilter` skipping tagged frames.
@@ -117,6 +134,7 @@ fn strict_arp(subject: &Subject) -> Option<Condition> {
     let applies = manager.services.is_some()
         && !manager.mode.is_routed()
         && subject.links.contains_key(IPVS_DEVICE);
+
     // `strictARP` sets this value. The agent's own setting for its uplink ends with the agent.
     let arp_ignore = std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/arp_ignore").ok()?;
     (applies && arp_ignore.trim() == "0").then(|| {
@@ -130,14 +148,18 @@ fn strict_arp(subject: &Subject) -> Option<Condition> {
 
 /// The uplinks that exist, each with the hook that the agent uses.
 fn uplinks(subject: &Subject) -> impl Iterator<Item = (&String, &Link, XdpMode)> {
-    subject.config.interfaces().filter_map(|name| {
-        let own = subject.running.iter().flat_map(|it| &it.uplinks).find(|it| it.name == *name);
-        Some((name, subject.links.get(name)?, own.map_or(XdpMode::None, |it| it.xdp)))
+    let attached = subject.running.as_ref().map_or(&[][..], |running| &running.uplinks);
+    subject.config.interfaces().filter_map(move |name| {
+        let uplink = attached.iter().find(|uplink| uplink.name == *name);
+        let hook = uplink.map_or(XdpMode::None, |uplink| uplink.xdp);
+        Some((name, subject.links.get(name)?, hook))
     })
 }
 
 pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
-    let (occupied, mut found) = (netlink::links_with_xdp().await?, Vec::new());
+    let occupied = netlink::links_with_xdp().await?;
+
+    let mut found = Vec::new();
     for (name, link, hook) in uplinks(subject) {
         let is_ours =
             matches!(hook, XdpMode::Native | XdpMode::Generic) || Pins::has_xdp_link(link.index);
@@ -156,19 +178,22 @@ pub(super) fn foreign_tc(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let mut found = Vec::new();
     for (name, link, hook) in uplinks(subject) {
         let filters =
-            tc_filters::list(link.index, true)?.iter().filter(|it| !it.is_kube_vip).count();
+            tc_filters::list(link.index, true)?.iter().filter(|filter| !filter.is_kube_vip).count();
         // Without bpffs, the agent's own link is not pinned.
         let ours = Pins::attached_programs(TCX_INGRESS, link.index)
             .len()
             .max((hook == XdpMode::Tc).into());
         // Kernels before 6.6 have no TCX.
         let links = tcx_programs(link.index, true).unwrap_or_default().len().saturating_sub(ours);
-        if filters + links > 0 {
-            found.push(Code::ForeignProgram.condition(
+
+        let foreign = filters + links;
+        if foreign > 0 {
+            let condition = Code::ForeignProgram.condition(
                 name,
-                format!("other TC ingress programs on {name} ({}) see balanced packets with the backend's address", filters + links),
+                format!("other TC ingress programs on {name} ({foreign}) see balanced packets with the backend's address"),
                 format!("normal with an eBPF network plugin; otherwise: bpftool net show dev {name}"),
-            ).with_severity(Severity::Note));
+            );
+            found.push(condition.with_severity(Severity::Note));
         }
     }
     Ok(found)

@@ -5,52 +5,67 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::Subject;
 use super::network::MAX_TARGETS;
-use crate::config::Protocol;
-use crate::connections::{Port, trace_servers};
+use crate::config::{Config, Protocol};
+use crate::connections::{Inputs, Port, trace_servers};
 use crate::linux::socket_table::tcp_listeners;
 use crate::status::{Condition, Severity};
 
 pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let Some(running) = &subject.running else { return Ok(Vec::new()) };
-    let (config, inputs) = (&subject.config, running.connections.inputs());
-    let is_unbalanced = |vip: &&IpAddr| {
-        let first = inputs.frontends.starting_at(&(**vip, 0, Protocol::Tcp)).next();
-        config.vips.get(vip).is_some_and(|it| !it.of_service)
-            && first.is_none_or(|(key, _)| key.0 != **vip)
-    };
+    let config = &subject.config;
+    let inputs = running.connections.inputs();
     let listeners = tcp_listeners();
-    let ports_at = |vip: IpAddr| -> BTreeSet<u16> {
-        if let Some((server, _)) = &config.local_server {
-            return [server.port()].into();
-        }
-        let covers = |bound: IpAddr| {
-            bound == vip || bound.is_unspecified() && (vip.is_ipv4() || bound.is_ipv6())
-        };
-        let own = [
-            Some(config.local_peer.port),
-            config.prometheus_server.map(|it| it.port()),
-            config.health_check_port,
-        ];
-        let ports = listeners.iter().filter(|it| covers(it.ip())).map(SocketAddr::port);
-        ports.filter(|port| !own.contains(&Some(*port))).collect()
-    };
-    let vips = running.owned.iter().filter(is_unbalanced);
-    let ports =
-        vips.flat_map(|vip| ports_at(*vip).into_iter().map(|port| Port::Tcp((*vip, port).into())));
+
+    let vips = running.owned.iter().copied().filter(|vip| is_unbalanced(config, &inputs, *vip));
+    let ports = vips.flat_map(|vip| {
+        server_ports(config, &listeners, vip)
+            .into_iter()
+            .map(move |port| Port::Tcp((vip, port).into()))
+    });
     let ports: Vec<_> = ports.take(MAX_TARGETS).collect();
+
     let results = trace_servers(&inputs, &subject.links, &ports)?;
     let results: Vec<_> = ports.into_iter().map(Port::address).zip(results).collect();
+
     let mut found = Vec::new();
-    for of_vip in results.chunk_by(|one, next| one.0.ip() == next.0.ip()) {
+    for of_vip in results.chunk_by(|(one, _), (next, _)| one.ip() == next.ip()) {
         let is_unreachable = of_vip.iter().all(|(_, finding)| finding.is_some());
         for (address, finding) in of_vip {
+            let Some(finding) = finding else { continue };
+
             // A server that listens at every address may not be meant for the VIP's clients.
             let is_selected = is_unreachable || listeners.contains(address);
-            let severity = if is_selected { Severity::Error } else { Severity::Note };
-            found.extend(
-                finding.clone().map(|it| Condition { severity: it.severity.max(severity), ..it }),
-            );
+            let severity = if is_selected { finding.severity } else { Severity::Note };
+            found.push(Condition { severity, ..finding.clone() });
         }
     }
     Ok(found)
+}
+
+/// Whether a VIP belongs to no Service and has no frontend.
+fn is_unbalanced(config: &Config, inputs: &Inputs, vip: IpAddr) -> bool {
+    let first = inputs.frontends.starting_at(&(vip, 0, Protocol::Tcp)).next();
+    let has_frontend = first.is_some_and(|((address, ..), _)| *address == vip);
+    config.vips.get(&vip).is_some_and(|vip| !vip.of_service) && !has_frontend
+}
+
+/// The ports at which this host's servers listen for a VIP, without the agent's own.
+fn server_ports(config: &Config, listeners: &BTreeSet<SocketAddr>, vip: IpAddr) -> BTreeSet<u16> {
+    if let Some((server, _)) = &config.local_server {
+        return [server.port()].into();
+    }
+
+    let own = [
+        Some(config.local_peer.port),
+        config.prometheus_server.map(|address| address.port()),
+        config.health_check_port,
+    ];
+    let ports =
+        listeners.iter().filter(|listener| covers(listener.ip(), vip)).map(SocketAddr::port);
+    ports.filter(|port| !own.contains(&Some(*port))).collect()
+}
+
+/// Whether a socket that is bound to `bound` accepts connections to `vip`.
+fn covers(bound: IpAddr, vip: IpAddr) -> bool {
+    bound == vip || (bound.is_unspecified() && (vip.is_ipv4() || bound.is_ipv6()))
 }

@@ -38,10 +38,10 @@ async fn differences(client: &Client, namespace: &str, access: &Access) -> Resul
     let policy = watch.policy.wait_for(Option::is_some).await?;
 
     let mut findings = Vec::new();
-    for problem in policy.iter().flat_map(|policy| &policy.problems) {
-        findings.push(Condition::from(problem).under(Topic::OtherBalancer));
-    }
     if let Some(policy) = &*policy {
+        for problem in &policy.problems {
+            findings.push(Condition::from(problem).under(Topic::OtherBalancer));
+        }
         findings.extend(nodes.iter().flat_map(|node| node_addresses(policy, node)));
     }
     Ok(findings)

@@ -19,7 +19,9 @@ use crate::status::{Code, Condition, HOST, Topic};
 pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Condition>> {
     // Another check reports an API server that does not answer.
     let Ok(client) = client(access).await else { return Ok(Vec::new()) };
-    let scope = rules.namespace.as_ref().map(|it| format!("namespaces/{it}/")).unwrap_or_default();
+
+    let scope =
+        rules.namespace.as_ref().map(|name| format!("namespaces/{name}/")).unwrap_or_default();
     let mut services = list(&client, &format!("/api/v1/{scope}services"), Query::All).await?;
     services.retain(|service| would_balance(rules, service));
     if services.is_empty() {
@@ -70,7 +72,7 @@ fn would_balance(rules: &Services, service: &Value) -> bool {
         && !is_exempt
 }
 
-/// Blocks.
+/// Finds the firewall rules that affect the Services. Reading the rules blocks the thread.
 fn firewall_rules(services: &[Value]) -> Result<Vec<Condition>> {
     let ports: Vec<_> = services.iter().map(ports).collect();
 

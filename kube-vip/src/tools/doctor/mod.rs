@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use kube_vip_kubernetes::client::Access;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -56,67 +56,79 @@ pub(crate) struct Running {
     pub(crate) blocked_replies: BTreeMap<IpAddr, Condition>,
 }
 
+type Check<'a> = BoxFuture<'a, anyhow::Result<Vec<Condition>>>;
+
 /// Returns the findings, unranked.
 pub(crate) async fn examine(subject: Subject) -> Vec<Condition> {
-    let subject = &Arc::new(subject);
-    let blocking = |check: fn(&Subject) -> anyhow::Result<Vec<Condition>>| {
-        let subject = Arc::clone(subject);
-        async move { spawn_blocking(move || check(&subject)).await? }.boxed()
-    };
+    let subject = Arc::new(subject);
+    let mut checks = host_checks(&subject);
+    checks.extend(cluster_checks(&subject));
+
+    let mut bounded = Vec::new();
+    for (topic, check) in checks {
+        bounded.push(run_with_timeout(topic, check));
+    }
+    join_all(bounded).await.into_iter().flatten().chain(host::settings(&subject)).collect()
+}
+
+fn host_checks(subject: &Arc<Subject>) -> Vec<(Topic, Check<'_>)> {
     let mut checks = vec![
         (Topic::ForeignProgram, host::foreign_xdp(subject).boxed()),
-        (Topic::ForeignProgram, blocking(host::foreign_tc)),
+        (Topic::ForeignProgram, blocking(subject, host::foreign_tc)),
         (Topic::DuplicateAddress, network::duplicates(subject).boxed()),
         (Topic::PeerPort, network::peer_ports(subject).map(Ok).boxed()),
         (Topic::Backend, network::backends(subject).map(Ok).boxed()),
         (Topic::Mtu, mtu::check(subject).map(Ok).boxed()),
     ];
+
     if let Some(running) = &subject.running {
         checks.push((Topic::Backend, connection::check(subject, running).boxed()));
-        checks.push((Topic::Firewall, blocking(host_ports::check)));
+        checks.push((Topic::Firewall, blocking(subject, host_ports::check)));
     } else {
-        checks.push((
-            Topic::Kernel,
-            blocking(|it| Ok(installation::programs(it).into_iter().collect())),
-        ));
-        checks.push((Topic::Firewall, blocking(installation::firewall)));
+        let programs =
+            blocking(subject, |subject| Ok(Vec::from_iter(installation::programs(subject))));
+        checks.push((Topic::Kernel, programs));
+        checks.push((Topic::Firewall, blocking(subject, installation::firewall)));
     }
-    if let Some((manager, access)) = &subject.kubernetes {
-        checks.push((
-            Topic::Api,
-            cluster::check(manager, access, &subject.config, subject.running.is_some()).boxed(),
-        ));
-        checks.push((Topic::Certificate, cluster::certificate(manager, &subject.config).boxed()));
+    checks
+}
 
-        let is_running = subject.running.is_some();
-        if let Some(rules) = manager.services.as_ref().filter(|_| !is_running) {
-            checks.push((Topic::Service, migration::check(rules, access).boxed()));
-        }
-        if let Some(namespace) = manager.services.as_ref().and_then(|it| it.metallb.as_ref()) {
-            checks.push((
-                Topic::OtherBalancer,
-                metallb::check(namespace, access, is_running).boxed(),
-            ));
-        }
+fn cluster_checks(subject: &Subject) -> Vec<(Topic, Check<'_>)> {
+    let Some((manager, access)) = &subject.kubernetes else { return Vec::new() };
+    let is_running = subject.running.is_some();
+
+    let mut checks = vec![
+        (Topic::Api, cluster::check(manager, access, &subject.config, is_running).boxed()),
+        (Topic::Certificate, cluster::certificate(manager, &subject.config).boxed()),
+    ];
+
+    let Some(services) = &manager.services else { return checks };
+    if !is_running {
+        checks.push((Topic::Service, migration::check(services, access).boxed()));
     }
-    let mut bounded = Vec::new();
-    for (topic, check) in checks {
-        bounded.push(async move {
-            let result = timeout(CHECK_TIMEOUT, check)
-                .await
-                .unwrap_or_else(|_| Err(anyhow::anyhow!("timed out")));
-            result.unwrap_or_else(|error| {
-                vec![
-                    Code::NotChecked
-                        .condition(
-                            HOST,
-                            format!("not checked: {error:#}"),
-                            "fix the problems above, and run this again; it needs root",
-                        )
-                        .under(topic),
-                ]
-            })
-        });
+    if let Some(namespace) = &services.metallb {
+        checks.push((Topic::OtherBalancer, metallb::check(namespace, access, is_running).boxed()));
     }
-    join_all(bounded).await.into_iter().flatten().chain(host::settings(subject)).collect()
+    checks
+}
+
+/// Wraps a check that needs a thread of its own.
+fn blocking(
+    subject: &Arc<Subject>,
+    check: fn(&Subject) -> anyhow::Result<Vec<Condition>>,
+) -> Check<'_> {
+    let subject = Arc::clone(subject);
+    async move { spawn_blocking(move || check(&subject)).await? }.boxed()
+}
+
+/// Runs a check. Its error or timeout becomes a finding.
+async fn run_with_timeout(topic: Topic, check: Check<'_>) -> Vec<Condition> {
+    let error = match timeout(CHECK_TIMEOUT, check).await {
+        Ok(Ok(findings)) => return findings,
+        Ok(Err(error)) => error,
+        Err(_) => anyhow::anyhow!("timed out"),
+    };
+
+    let remedy = "fix the problems above, and run this again; it needs root";
+    vec![Code::NotChecked.condition(HOST, format!("not checked: {error:#}"), remedy).under(topic)]
 }

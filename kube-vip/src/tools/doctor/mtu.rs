@@ -24,57 +24,60 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
 const ECHO_ID: u16 = u16::from_be_bytes(*b"kv");
 
 pub(super) async fn check(subject: &Subject) -> Vec<Condition> {
-    let (interface, peers) = (&subject.config.interface, &subject.config.remote_peers);
-    let Some(mtu) = subject.links.get(interface).and_then(|it| u16::try_from(it.mtu).ok()) else {
+    let config = &subject.config;
+    let interface = &config.interface;
+    let Some(mtu) = subject.links.get(interface).and_then(|link| u16::try_from(link.mtu).ok())
+    else {
         return Vec::new();
     };
-    let addresses = targets(&subject.config);
-    let probe = |address| async move {
-        let largest = match largest_echo(address, mtu).await {
-            // A peer that answers no echo request is left to the other checks.
-            Ok(largest) => largest.filter(|it| *it < mtu)?,
-            Err(error) => {
-                let evidence = format!("the path MTU to {address} was not checked: {error}");
-                return Some(
-                    Code::NotChecked
-                        .condition(address, evidence, "run as root, once the peer is reachable")
-                        .under(Topic::Mtu),
-                );
-            }
-        };
-        Some(Code::MtuBlackHole.condition(
+
+    let probes: Vec<_> =
+        targets(config).into_iter().map(|address| probe(address, interface, mtu)).collect();
+    let mut found = Vec::from_iter(join_all(probes).await.into_iter().flatten());
+    found.extend(truncation(Topic::Mtu, config.remote_peers.len()));
+    found
+}
+
+async fn probe(address: IpAddr, interface: &str, mtu: u16) -> Option<Condition> {
+    match largest_echo(address, mtu).await {
+        Ok(Some(largest)) if largest < mtu => Some(Code::MtuBlackHole.condition(
             address,
             format!("{address} answers packets of {largest} bytes, but those of {mtu} vanish without an ICMP error"),
             format!("raise the network's MTU to {mtu}, or on all hosts: ip link set {interface} mtu {largest}"),
-        ))
-    };
-    join_all(addresses.into_iter().map(probe))
-        .await
-        .into_iter()
-        .flatten()
-        .chain(truncation(Topic::Mtu, peers.len()))
-        .collect()
+        )),
+        // A peer that answers no echo request is left to the other checks.
+        Ok(_) => None,
+        Err(error) => {
+            let evidence = format!("the path MTU to {address} was not checked: {error}");
+            let remedy = "run as root, once the peer is reachable";
+            Some(Code::NotChecked.condition(address, evidence, remedy).under(Topic::Mtu))
+        }
+    }
 }
 
 /// Hosts with an agent come first, since most traffic is forwarded to them.
 fn targets(config: &Config) -> Vec<IpAddr> {
     let agentless = config.remote_peers.iter().filter(|peer| !config.may_have_agent(&peer.id));
     let peers = config.probed_peers().chain(agentless);
-    peers.filter_map(|it| it.addresses.first().copied()).take(MAX_TARGETS).collect()
+    peers.filter_map(|peer| peer.addresses.first().copied()).take(MAX_TARGETS).collect()
 }
 
 async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
-    let (target, v4) = (SocketAddr::new(address, 0), address.is_ipv4());
+    let target = SocketAddr::new(address, 0);
+    let v4 = address.is_ipv4();
     let protocol = if v4 { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
     let socket = Socket::new(Domain::for_address(target), Type::RAW.nonblocking(), Some(protocol))?;
     socket.connect(&target.into())?;
     let socket = UdpSocket::from_std(socket.into())?;
-    let (mut largest, mut buffer) = (None, [0; 128]);
+
+    let mut largest = None;
+    let mut buffer = [0; 128];
     for _ in 0..ROUNDS {
         // The largest goes first, because a rate limit admits only the start of a burst.
-        for size in SIZES.into_iter().filter(|it| *it < mtu).chain([mtu]).rev() {
+        for size in SIZES.into_iter().filter(|size| *size < mtu).chain([mtu]).rev() {
             socket.send(&request(v4, size)).await?;
         }
+
         let deadline = Instant::now() + ROUND_TIMEOUT;
         while let Ok(length) = timeout_at(deadline, socket.recv(&mut buffer)).await {
             largest = largest.max(answered_size(v4, &buffer[..length?]));
@@ -90,13 +93,14 @@ async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
 fn request(v4: bool, size: u16) -> Vec<u8> {
     let echo = IcmpEchoHeader { id: ECHO_ID, seq: size };
     // Zero padding does not change the checksum, and the kernel computes that of ICMPv6 (RFC 3542 §3.1).
-    let (mut message, ip_header) = match v4 {
-        true => (
-            Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]).to_bytes().to_vec(),
-            20,
-        ),
-        false => (Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes().to_vec(), 40),
+    let (mut message, ip_header) = if v4 {
+        let header = Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]);
+        (header.to_bytes().to_vec(), 20)
+    } else {
+        let header = Icmpv6Header::new(Icmpv6Type::EchoRequest(echo));
+        (header.to_bytes().to_vec(), 40)
     };
+
     message.resize(usize::from(size).saturating_sub(ip_header), 0);
     message
 }
@@ -105,15 +109,12 @@ fn answered_size(v4: bool, packet: &[u8]) -> Option<u16> {
     let echo = if v4 {
         // Only IPv4 raw sockets deliver the IP header.
         let message = packet.get(usize::from(packet.first()? & 0xf) * 4..)?;
-        let Icmpv4Type::EchoReply(echo) = Icmpv4Header::from_slice(message).ok()?.0.icmp_type
-        else {
-            return None;
-        };
+        let (header, _) = Icmpv4Header::from_slice(message).ok()?;
+        let Icmpv4Type::EchoReply(echo) = header.icmp_type else { return None };
         echo
     } else {
-        let Icmpv6Type::EchoReply(echo) = Icmpv6Header::from_slice(packet).ok()?.0.icmp_type else {
-            return None;
-        };
+        let (header, _) = Icmpv6Header::from_slice(packet).ok()?;
+        let Icmpv6Type::EchoReply(echo) = header.icmp_type else { return None };
         echo
     };
     (echo.id == ECHO_ID).then_some(echo.seq)

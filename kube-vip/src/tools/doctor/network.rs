@@ -40,44 +40,48 @@ pub(super) fn truncation(topic: Topic, total: usize) -> Option<Condition> {
 /// Asks the link for VIPs that only this host or a peer may use.
 pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let Subject { config, links, running, kubernetes } = subject;
-    let vips = config
-        .vips
-        .addresses()
-        .filter(|vip| running.as_ref().is_none_or(|it| it.owned.contains(vip)));
-    let targets: Vec<_> = vips
-        .filter_map(|vip| Some((*vip, Segment::of(*vip, links.get(config.interface_of(vip)?)?)?)))
-        .collect();
-    let mut found = Vec::from_iter(truncation(Topic::DuplicateAddress, targets.len()));
-    // A peer that answers for a VIP of this host is a second owner, unless VIPs are routed.
-    let may_answer = running.is_none() || config.routing.is_some();
-    let peers = config
-        .remote_peers
-        .iter()
-        .filter(|_| may_answer)
-        .flat_map(|it| it.addresses.clone())
-        .collect();
-    // A host that is about to join may not know the current owner.
-    let knows_peers = running.is_some() || kubernetes.is_none() && config.election.vrrp().is_none();
-    for (vip, mac) in
-        duplicates::find_in_use(targets.into_iter().take(MAX_TARGETS).collect(), peers).await?
-    {
-        if links.values().all(|link| link.mac != mac) {
-            let fix = format!(
-                "unless {mac} is the VIP's current owner, run there: ip address del {vip} dev INTERFACE"
-            );
-            let fix = if config.election.vrrp().is_some() && running.is_some() {
-                diagnosis::TWO_MASTERS.to_owned()
-            } else {
-                fix
-            };
-            found.push(
-                Code::VirtualIPConflict
-                    .condition(vip, format!("{mac} answers for {vip}"), fix)
-                    .error_if(knows_peers),
-            );
+    let mut targets = Vec::new();
+    for vip in config.vips.addresses() {
+        if running.as_ref().is_none_or(|running| running.owned.contains(vip))
+            && let Some(segment) = segment(subject, *vip)
+        {
+            targets.push((*vip, segment));
         }
     }
+    let mut found = Vec::from_iter(truncation(Topic::DuplicateAddress, targets.len()));
+    let targets = targets.into_iter().take(MAX_TARGETS).collect();
+
+    // A peer that answers for a VIP of this host is a second owner, unless VIPs are routed.
+    let peers_may_answer = running.is_none() || config.routing.is_some();
+    let allowed_peers = if peers_may_answer { &config.remote_peers[..] } else { &[] };
+    let allowed = allowed_peers.iter().flat_map(|peer| peer.addresses.clone()).collect();
+
+    // A host that is about to join may not know the current owner.
+    let knows_peers =
+        running.is_some() || (kubernetes.is_none() && config.election.vrrp().is_none());
+    for (vip, mac) in duplicates::find_in_use(targets, allowed).await? {
+        if links.values().any(|link| link.mac == mac) {
+            continue;
+        }
+
+        let fix = if config.election.vrrp().is_some() && running.is_some() {
+            diagnosis::TWO_MASTERS.to_owned()
+        } else {
+            format!(
+                "unless {mac} is the VIP's current owner, run there: ip address del {vip} dev INTERFACE"
+            )
+        };
+        let condition =
+            Code::VirtualIPConflict.condition(vip, format!("{mac} answers for {vip}"), fix);
+        found.push(condition.error_if(knows_peers));
+    }
     Ok(found)
+}
+
+/// The network segment on which this host can ask for a VIP.
+pub(super) fn segment(subject: &Subject, vip: IpAddr) -> Option<Segment> {
+    let interface = subject.config.interface_of(&vip)?;
+    Segment::of(vip, subject.links.get(interface)?)
 }
 
 /// A refused connection proves that the port is reachable, even if the peer's agent is not running yet.
@@ -156,38 +160,47 @@ async fn is_absent(address: IpAddr) -> bool {
 
 /// Connects to the TCP backends that no agent is checking.
 pub(super) async fn backends(subject: &Subject) -> Vec<Condition> {
-    let mut targets = Vec::new();
-    for balancer in &subject.config.load_balancers {
-        if balancer.protocol == Protocol::Tcp && subject.running.is_none() {
-            targets.extend(
-                balancer
-                    .backends
-                    .iter()
-                    .map(|it| (&*balancer.name, SocketAddr::new(it.address, it.port))),
-            );
-        }
-    }
-    for proxy in &subject.config.http_balancers {
-        if subject.running.is_none() || proxy.health_check.is_none() {
-            targets.extend(proxy.backends.iter().map(|it| (&*proxy.name, it.address)));
-        }
-    }
+    let targets = unchecked_backends(subject);
     let mut found = Vec::from_iter(truncation(Topic::Backend, targets.len()));
+
     let attempts: Vec<_> =
         targets.iter().take(MAX_TARGETS).map(|(_, address)| probe_listener(*address)).collect();
-    let errors = join_all(attempts)
-        .await
-        .into_iter()
-        .map(|it| it.err().map(|error| format!("failed to connect: {error}")));
-    let results: Vec<_> = targets.into_iter().zip(errors).collect();
-    for group in results.chunk_by(|a, b| a.0.0 == b.0.0) {
-        let states: Vec<_> = group
+    let outcomes = join_all(attempts).await;
+
+    let mut results = Vec::new();
+    for ((name, address), outcome) in targets.into_iter().zip(outcomes) {
+        let error = outcome.err().map(|error| format!("failed to connect: {error}"));
+        results.push((name, address, error));
+    }
+
+    for group in results.chunk_by(|(one, ..), (next, ..)| one == next) {
+        let (name, ..) = group[0];
+        let failures: Vec<_> = group
             .iter()
-            .filter_map(|((_, address), error)| {
+            .filter_map(|(_, address, error)| {
                 Some((*address, Code::BackendUnhealthy, error.as_deref()?))
             })
             .collect();
-        found.extend(diagnosis::backends(group[0].0.0, &states, group.len()));
+        found.extend(diagnosis::backends(name, &failures, group.len()));
     }
     found
+}
+
+/// The TCP backends that no agent is checking, each with the name of its load balancer.
+fn unchecked_backends(subject: &Subject) -> Vec<(&str, SocketAddr)> {
+    let mut targets = Vec::new();
+    for balancer in &subject.config.load_balancers {
+        if balancer.protocol == Protocol::Tcp && subject.running.is_none() {
+            for backend in balancer.backends.iter() {
+                targets.push((&*balancer.name, SocketAddr::new(backend.address, backend.port)));
+            }
+        }
+    }
+
+    for proxy in &subject.config.http_balancers {
+        if subject.running.is_none() || proxy.health_check.is_none() {
+            targets.extend(proxy.backends.iter().map(|backend| (&*proxy.name, backend.address)));
+        }
+    }
+    targets
 }

@@ -80,6 +80,7 @@ impl Packet {
         let transport = self.transport();
         let length = transport.len() as u16;
         let protocol = self.flow().protocol;
+
         let mut frame = [own.0, SENDER.0].concat();
         match (self.client.ip(), self.destination.ip()) {
             (IpAddr::V4(client), IpAddr::V4(destination)) => {
@@ -99,6 +100,7 @@ impl Packet {
                 frame.extend(v6(destination));
             }
         }
+
         frame.extend(transport);
         frame
     }
@@ -108,6 +110,7 @@ impl Packet {
         const ACK: u8 = 16;
         const INIT: u8 = 1;
         const DATA: u8 = 0;
+
         let ports = [self.client.port(), self.destination.port()].map(u16::to_be_bytes).concat();
         let rest: &[u8] = match (self.protocol, self.goes_on) {
             (Protocol::Tcp, false) => &[0, 0, 0, 0, 0, 0, 0, 0, 0x50, SYN, 0xff, 0xff, 0, 0, 0, 0],
@@ -143,23 +146,33 @@ impl Headers {
     /// Returns `None` if the Ethernet or IP header is truncated.
     pub(super) fn parse(frame: &[u8]) -> Option<Self> {
         let packet = frame.get(ETHERNET..)?;
-        let v4 = |at: usize| packet.get(at..)?.first_chunk::<4>().map(|ip| IpAddr::from(*ip));
-        let v6 = |at: usize| packet.get(at..)?.first_chunk::<16>().map(|ip| IpAddr::from(*ip));
-        let (source, destination, behind) = match frame[12..ETHERNET] == IPV4 {
-            true => (v4(12)?, v4(16)?, 20),
-            false => (v6(8)?, v6(24)?, 40),
+        let (source, destination, transport) = if frame[12..ETHERNET] == IPV4 {
+            (ipv4_at(packet, 12)?, ipv4_at(packet, 16)?, 20)
+        } else {
+            (ipv6_at(packet, 8)?, ipv6_at(packet, 24)?, 40)
         };
-        let port = |at: usize| {
-            let bytes = packet.get(behind + at..).and_then(|rest| rest.first_chunk());
-            bytes.map_or(0, |bytes| u16::from_be_bytes(*bytes))
-        };
+
         Some(Self {
             to: Mac(*frame.first_chunk()?),
             from: Mac(*frame[6..].first_chunk()?),
-            source: SocketAddr::new(source, port(0)),
-            destination: SocketAddr::new(destination, port(2)),
+            source: SocketAddr::new(source, port_at(packet, transport)),
+            destination: SocketAddr::new(destination, port_at(packet, transport + 2)),
         })
     }
+}
+
+fn ipv4_at(packet: &[u8], offset: usize) -> Option<IpAddr> {
+    packet.get(offset..)?.first_chunk::<4>().map(|octets| IpAddr::from(*octets))
+}
+
+fn ipv6_at(packet: &[u8], offset: usize) -> Option<IpAddr> {
+    packet.get(offset..)?.first_chunk::<16>().map(|octets| IpAddr::from(*octets))
+}
+
+/// Returns 0 if the packet is too short.
+fn port_at(packet: &[u8], offset: usize) -> u16 {
+    let bytes = packet.get(offset..).and_then(|rest| rest.first_chunk());
+    bytes.map_or(0, |bytes| u16::from_be_bytes(*bytes))
 }
 
 #[cfg(test)]

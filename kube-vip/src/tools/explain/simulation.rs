@@ -9,7 +9,7 @@ use nix::net::if_::{if_indextoname, if_nametoindex};
 use super::packet::{Headers, SENDER};
 use super::{Backend, Decision, Explanation, Frontend, Owner, Packet, Record};
 use crate::drivers::dataplane::{Action, DryRun, FlowRecord, Live, Outcome, TableLookup};
-use crate::status::{FrontendStatus, Status, VipStatus};
+use crate::status::{BackendStatus, Status, VipStatus};
 
 /// Simulates `packet` in the data plane of the agent that reported `status`.
 ///
@@ -21,13 +21,15 @@ pub fn explain(
     status: &Status,
     dry_run: &mut DryRun,
 ) -> anyhow::Result<Explanation> {
-    let (flow, live) = (packet.flow(), dry_run.live());
+    let flow = packet.flow();
+    let live = dry_run.live();
     let client = packet.client.ip();
     ensure!(
         !live.is_here(client)?,
         "{client} is this host itself: local clients are redirected to a backend when they \
          connect (see `kube-vip status`); specify a remote client"
     );
+
     let vip = status.vips.iter().find(|vip| vip.address == packet.destination.ip());
     let first = status.uplinks.first().map(|uplink| &uplink.name);
     let interface = vip.map(|vip| &vip.interface).or(first).context("the agent has no uplink")?;
@@ -39,7 +41,8 @@ pub fn explain(
     let own = live.own_mac(index)?;
     let own = own.with_context(|| format!("no eBPF program is attached to {interface} yet"))?;
 
-    let (known, chosen) = (live.known(&flow)?, live.chosen(&flow)?);
+    let known = live.known(&flow)?;
+    let chosen = live.chosen(&flow)?;
     let goes_on = known.is_some_and(|known| !matches!(known, FlowRecord::HalfOpen(_)));
     let packet = Packet { goes_on, ..packet };
     let outcome = dry_run.run(&packet.frame(own), &flow, index)?;
@@ -66,6 +69,13 @@ fn owner(vip: &VipStatus) -> Owner {
     Owner { host: vip.owner.clone(), here: vip.owned, everyone, remaining_ms }
 }
 
+fn describe_backend(backends: &[BackendStatus], address: SocketAddr) -> Backend {
+    let known =
+        backends.iter().find(|backend| SocketAddr::new(backend.address, backend.port) == address);
+    let host = known.and_then(|backend| backend.node.clone());
+    Backend { address, host, way: known.map(|backend| backend.way) }
+}
+
 /// Resolves addresses to the names in the agent's status.
 struct Names<'a> {
     packet: Packet,
@@ -75,25 +85,19 @@ struct Names<'a> {
 
 impl Names<'_> {
     fn frontend(&self, TableLookup { slot, slots, backend, stays }: TableLookup) -> Frontend {
-        let destination = self.packet.destination;
-        let is_it = |it: &&FrontendStatus| {
-            let address = SocketAddr::new(it.address, it.port);
-            address == destination && it.protocol == self.packet.protocol.name()
-        };
         // A frontend added since the status was fetched has no name.
-        let known = self.status.frontends.iter().find(is_it);
+        let known = self.status.frontends.iter().find(|frontend| {
+            let address = SocketAddr::new(frontend.address, frontend.port);
+            address == self.packet.destination && frontend.protocol == self.packet.protocol.name()
+        });
         let backends = known.map(|known| known.backends.as_slice()).unwrap_or_default();
-        let of = |address: SocketAddr| {
-            let known = backends.iter().find(|it| SocketAddr::new(it.address, it.port) == address);
-            let host = known.and_then(|it| it.node.clone());
-            Backend { address, host, way: known.map(|it| it.way) }
-        };
+
         Frontend {
             name: known.map(|known| known.name.clone()).unwrap_or_default(),
             backends: backends.iter().filter(|backend| backend.share > 0.0).count(),
             slots,
             slot,
-            backend: backend.map(of),
+            backend: backend.map(|address| describe_backend(backends, address)),
             stays,
         }
     }
@@ -116,30 +120,36 @@ impl Names<'_> {
     /// Derives the decision from the program's action and output frame.
     fn decision(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Decision> {
         let Packet { client, destination, .. } = self.packet;
-        let Some(seen) = Headers::parse(&outcome.frame).filter(|_| outcome.action != Action::Drop)
-        else {
+        if outcome.action == Action::Drop {
             return Ok(Decision::Dropped);
-        };
+        }
+        let Some(seen) = Headers::parse(&outcome.frame) else { return Ok(Decision::Dropped) };
+
         if outcome.action == Action::Pass {
+            if seen.destination == destination {
+                return Ok(Decision::Passed);
+            }
             let client = (seen.source != client).then_some(seen.source);
-            return Ok(match seen.destination == destination {
-                true => Decision::Passed,
-                false => Decision::Delivered { backend: seen.destination, client },
-            });
+            return Ok(Decision::Delivered { backend: seen.destination, client });
         }
         if seen.to == SENDER {
             return Ok(Decision::Answered);
         }
+
         let hop = self.live.next_hop(seen.from, seen.to, client.is_ipv4())?;
-        let interface = match hop.filter(|_| outcome.action == Action::Redirect) {
-            Some(hop) => if_indextoname(hop.interface)?.into_string()?,
-            None => arrived.to_owned(),
+        let interface = match hop {
+            Some(hop) if outcome.action == Action::Redirect => {
+                if_indextoname(hop.interface)?.into_string()?
+            }
+            _ => arrived.to_owned(),
         };
+
         let tunnel = outcome.counted.contains(&Reason::Tunnelled);
         if !tunnel && seen.destination != destination {
-            let (source, destination) = (seen.source, seen.destination);
+            let Headers { source, destination, .. } = seen;
             return Ok(Decision::Translated { source, destination, interface });
         }
+
         // With a tunnel, the next hop may be a router, so use the outer destination.
         let host = if tunnel { Some(seen.destination.ip()) } else { hop.and_then(|hop| hop.host) };
         let host = host.map(|address| self.host(address));

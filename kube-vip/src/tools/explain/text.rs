@@ -1,6 +1,6 @@
 //! Formats an explanation as text, one line per stage.
 
-use std::fmt::{self, Display, Formatter};
+use std::fmt::{self, Display, Formatter, Write as _};
 use std::net::SocketAddr;
 
 use kube_vip_common::stats::Reason;
@@ -11,19 +11,22 @@ use crate::status::BackendPath;
 impl Display for Explanation {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Self { protocol, packet, interface, host, .. } = self;
-        let [client, destination] =
-            [self.client, self.destination].map(|it| self.format_endpoint(it));
+        let client = self.format_endpoint(self.client);
+        let destination = self.format_endpoint(self.destination);
         let name = protocol.name();
         writeln!(
             f,
             "{name} {client} -> {destination}, {packet} that arrives at {interface} of {host}"
         )?;
+
         for (stage, text) in [
             ("owner", Some(self.owner())),
             ("frontend", self.frontend()),
             (
                 "slot",
-                self.frontend.as_ref().map(|it| slot(it, self.destination, self.owner.is_some())),
+                self.frontend
+                    .as_ref()
+                    .map(|frontend| slot(frontend, self.destination, self.owner.is_some())),
             ),
             ("record", self.record.as_ref().map(record)),
             ("action", Some(self.describe_decision())),
@@ -65,8 +68,8 @@ impl Explanation {
     fn frontend(&self) -> Option<String> {
         match &self.frontend {
             Some(Frontend { name, backends, slots, .. }) => {
-                let s = if *backends == 1 { "" } else { "s" };
-                Some(format!("{name}: {backends} backend{s}, {slots} slots"))
+                let plural = if *backends == 1 { "" } else { "s" };
+                Some(format!("{name}: {backends} backend{plural}, {slots} slots"))
             }
             None if self.owner.is_some() && self.protocol != Protocol::Icmp => Some(format!(
                 "none: {} port {} is not balanced",
@@ -115,11 +118,12 @@ impl Explanation {
 
     /// Describes the counters that the packet would increment.
     fn describe_counters(&self) -> String {
-        let why = |reason: &Reason| {
+        let mut text = String::new();
+        for reason in &self.counters {
             let meaning = reason.meaning().trim().trim_end_matches('.');
-            format!(" ({}: {meaning})", reason.name())
-        };
-        self.counters.iter().map(why).collect()
+            let _ = write!(text, " ({}: {meaning})", reason.name());
+        }
+        text
     }
 
     /// Describes how the next host handles a forwarded packet.
@@ -133,8 +137,9 @@ impl Explanation {
             return Some(format!("connection unknown on this host; trying {host} (second chance)"));
         }
         let backend = self.frontend.as_ref()?.backend.as_ref()?;
+
         Some(match backend {
-            Backend { host: Some(its), address, .. } if its == host => {
+            Backend { host: Some(backend_host), address, .. } if backend_host == host => {
                 format!("{host} delivers it to {address}, or to the connection's existing backend")
             }
             Backend { address, .. } => {
@@ -155,8 +160,8 @@ impl Explanation {
             )),
             Decision::Forwarded { host, .. } => {
                 let backend = self.frontend.as_ref()?.backend.as_ref()?;
-                let straight = backend.host == *host && backend.way != Some(BackendPath::Nat);
-                straight.then(|| format!("sent directly to the client (DSR) from {vip}"))
+                let is_direct = backend.host == *host && backend.way != Some(BackendPath::Nat);
+                is_direct.then(|| format!("sent directly to the client (DSR) from {vip}"))
             }
             _ => None,
         }
@@ -164,9 +169,9 @@ impl Explanation {
 }
 
 fn slot(frontend: &Frontend, destination: SocketAddr, is_virtual: bool) -> String {
-    let stays = if frontend.stays { " (session affinity)" } else { "" };
+    let affinity = if frontend.stays { " (session affinity)" } else { "" };
     let slot = frontend.slot;
-    let led = match &frontend.backend {
+    let target = match &frontend.backend {
         Some(Backend { address, .. }) if is_virtual && *address == destination => {
             format!("{slot}: this node's service proxy; `kube-vip status` shows why")
         }
@@ -174,7 +179,7 @@ fn slot(frontend: &Frontend, destination: SocketAddr, is_virtual: bool) -> Strin
         Some(Backend { address, .. }) => format!("{slot}: {address}, on a host without an agent"),
         None => format!("{slot}: no backend is ready"),
     };
-    led + stays
+    target + affinity
 }
 
 fn record(record: &Record) -> String {

@@ -66,6 +66,7 @@ pub(crate) async fn examine(mut proposal: Proposal, server: &Access) -> Result<R
 
     let subject = read_cluster(&proposal, server).await?;
     let identity = Identity::new(&proposal.manager, &proposal.options)?.context(NO_SERVICES)?;
+
     let mut watched = subject.services.clone();
     if let Some(namespace) = &subject.rules.namespace {
         watched.retain(|service| service["metadata"]["namespace"] == **namespace);

@@ -17,6 +17,7 @@ const RENAME: &str = "give this installation a name of its own with --installati
 pub(super) async fn check(subject: &Subject<'_>, report: &mut Report) -> Result<()> {
     let own_name = name_of(subject.proposal.document("DaemonSet"));
     let own = agent_container(subject.proposal.document("DaemonSet")).and_then(agent_settings);
+
     let mut is_upgrade = false;
     for daemon_set in &subject.daemon_sets {
         let Some(container) = agent_container(daemon_set) else { continue };

@@ -50,7 +50,9 @@ pub(super) async fn check(
             None => outcome(name, service, &admitted, &allocation),
         };
 
-        if let Some(new) = allocation.addresses.get(name).filter(|_| ours.contains(name)) {
+        if let Some(new) = allocation.addresses.get(name)
+            && ours.contains(name)
+        {
             warn_of_renumbering(name, &addresses, new, report);
         }
 
@@ -99,8 +101,7 @@ fn outcome(
     allocation: &Preview,
 ) -> (ServiceAction, String) {
     let names_address = service.has_own_addresses() || service.address.is_some();
-    let assigned = allocation.addresses.get(name).filter(|_| !names_address);
-    if let Some(addresses) = assigned {
+    if !names_address && let Some(addresses) = allocation.addresses.get(name) {
         return (ServiceAction::Serve, format!("at {}", join(addresses)));
     }
 

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::status::host::{ServerReport, ServerState};
 use crate::status::{
-    BackendState, BackendStatus, Condition, DataPlaneKind, HandshakeStatus, Status,
+    BackendState, BackendStatus, Condition, DataPlaneKind, FrontendStatus, HandshakeStatus, Status,
 };
 use crate::text::words::printable;
 
@@ -68,51 +68,29 @@ impl Sample {
     pub(crate) fn new(status: &Status, conditions: &[Condition], time: Instant) -> Self {
         let mut tables: [BTreeMap<String, Counters>; 3] = Default::default();
         let [vips, services, backends] = &mut tables;
+
         for vip in &status.vips {
-            vips.entry(vip.address.to_string()).or_default().detail =
-                vip.owner.clone().unwrap_or_else(|| "-".to_owned());
+            let row = vips.entry(vip.address.to_string()).or_default();
+            row.detail = vip.owner.clone().unwrap_or_else(|| "-".to_owned());
         }
+
         for frontend in &status.frontends {
-            let (packets, bytes, protocol) = (frontend.packets, frontend.bytes, &frontend.protocol);
             let vip = vips.entry(frontend.address.to_string()).or_default();
-            (vip.packets, vip.bytes) = (vip.packets + packets, vip.bytes + bytes);
-            // A delegated port lists the service proxy too, under its own address.
-            let is_proxy = |it: &BackendStatus| {
-                !status.services.is_empty()
-                    && (it.address, it.port) == (frontend.address, frontend.port)
-            };
-            let servers = frontend.backends.iter().filter(|it| !is_proxy(it));
-            let ready = servers.clone().filter(|it| it.state == BackendState::Ready).count();
-            let name = format!(
-                "{} {}/{protocol}",
-                frontend.name,
-                SocketAddr::new(frontend.address, frontend.port)
-            );
-            services.insert(
-                name,
-                Counters {
-                    detail: format!("{ready}/{}", servers.count()),
-                    packets,
-                    bytes,
-                    ..Counters::default()
-                },
-            );
+            vip.packets += frontend.packets;
+            vip.bytes += frontend.bytes;
+
+            let protocol = &frontend.protocol;
+            let address = SocketAddr::new(frontend.address, frontend.port);
+            let name = format!("{} {address}/{protocol}", frontend.name);
+            services.insert(name, Counters::of_frontend(frontend, status));
+
             // Frontends that share a backend report the same counters.
-            for it in &frontend.backends {
-                let state = if it.state == BackendState::Ready { "" } else { " (not ready)" };
-                let detail = format!("{}{state}", it.node.as_deref().unwrap_or("-"));
-                backends.insert(
-                    format!("{}/{protocol}", SocketAddr::new(it.address, it.port)),
-                    Counters {
-                        detail,
-                        packets: it.packets,
-                        bytes: it.bytes,
-                        handshakes: it.connections.handshakes,
-                        ..Counters::default()
-                    },
-                );
+            for backend in &frontend.backends {
+                let address = SocketAddr::new(backend.address, backend.port);
+                backends.insert(format!("{address}/{protocol}"), Counters::of_backend(backend));
             }
         }
+
         for proxy in status.proxies.iter().filter(|proxy| proxy.listening) {
             let name = format!("{} {}/tcp", proxy.name, SocketAddr::new(proxy.address, proxy.port));
             let ready =
@@ -123,20 +101,7 @@ impl Sample {
             row.requests = vec![("received", proxy.requests), ("failed", proxy.failed)];
         }
 
-        let problem = match &status.data_plane {
-            Some(plane) if plane.kind != DataPlaneKind::Programs => {
-                Some("packets are counted only with eBPF".to_owned())
-            }
-            _ => conditions.split_first().map(|(first, others)| {
-                let more = if others.is_empty() {
-                    String::new()
-                } else {
-                    format!(" (and {} more)", others.len())
-                };
-                format!("{}{more}", printable(&first.message))
-            }),
-        };
-        Self { time, tables, problem }
+        Self { time, tables, problem: worst_problem(status, conditions) }
     }
 
     /// A server in several load balancers has the sum of their connections.
@@ -160,35 +125,88 @@ impl Sample {
     pub(crate) fn rates(&self, earlier: &Self) -> [Vec<Rate>; 3] {
         let millis = (self.time.duration_since(earlier.time).as_millis() as u64).max(1);
         std::array::from_fn(|index| {
-            let rate = |(name, now): (&String, &Counters)| {
+            let mut rates = Vec::new();
+            for (name, now) in &self.tables[index] {
                 let old = earlier.tables[index].get(name).unwrap_or(now);
-                let outcomes = now.handshakes.into_iter().flat_map(HandshakeStatus::outcomes);
-                let outcomes = outcomes.zip(old.handshakes.unwrap_or_default().outcomes());
-                let per_second = |count: u64| (count * 1000).div_ceil(millis);
-                let requests =
-                    now.requests.iter().zip(&old.requests).map(|((name, now), (_, old))| {
-                        (*name, per_second(now.saturating_sub(*old)))
-                    });
-                Rate {
-                    requests_per_second: requests.collect(),
-                    handshakes_per_second: outcomes
-                        .map(|((name, now), (_, old))| (name, per_second(now.saturating_sub(old))))
-                        .collect(),
-                    server: now.server,
-                    name: printable(name).into_owned(),
-                    detail: printable(&now.detail).into_owned(),
-                    packets_per_second: now.packets.saturating_sub(old.packets) * 1000 / millis,
-                    bits_per_second: now.bytes.saturating_sub(old.bytes) * 8000 / millis,
-                }
-            };
-            let mut rates: Vec<_> = self.tables[index].iter().map(rate).collect();
-            rates.sort_by_key(|it| std::cmp::Reverse(it.packets_per_second));
+                rates.push(Rate::between(name, old, now, millis));
+            }
+            rates.sort_by_key(|rate| std::cmp::Reverse(rate.packets_per_second));
             rates
         })
     }
 }
 
+fn worst_problem(status: &Status, conditions: &[Condition]) -> Option<String> {
+    if status.data_plane.as_ref().is_some_and(|plane| plane.kind != DataPlaneKind::Programs) {
+        return Some("packets are counted only with eBPF".to_owned());
+    }
+
+    let (first, others) = conditions.split_first()?;
+    let message = printable(&first.message);
+    Some(match others.len() {
+        0 => message.into_owned(),
+        count => format!("{message} (and {count} more)"),
+    })
+}
+
+impl Counters {
+    fn of_frontend(frontend: &FrontendStatus, status: &Status) -> Self {
+        // A delegated port lists the service proxy too, under its own address.
+        let is_proxy = |backend: &BackendStatus| {
+            !status.services.is_empty()
+                && backend.address == frontend.address
+                && backend.port == frontend.port
+        };
+        let servers = frontend.backends.iter().filter(|backend| !is_proxy(backend));
+        let ready = servers.clone().filter(|server| server.state == BackendState::Ready).count();
+
+        Self {
+            detail: format!("{ready}/{}", servers.count()),
+            packets: frontend.packets,
+            bytes: frontend.bytes,
+            ..Self::default()
+        }
+    }
+
+    fn of_backend(backend: &BackendStatus) -> Self {
+        let state = if backend.state == BackendState::Ready { "" } else { " (not ready)" };
+        Self {
+            detail: format!("{}{state}", backend.node.as_deref().unwrap_or("-")),
+            packets: backend.packets,
+            bytes: backend.bytes,
+            handshakes: backend.connections.handshakes,
+            ..Self::default()
+        }
+    }
+}
+
 impl Rate {
+    /// The rates of counters that were read `millis` apart.
+    fn between(name: &str, old: &Counters, now: &Counters, millis: u64) -> Self {
+        let mut handshakes_per_second = BTreeMap::new();
+        if let Some(handshakes) = now.handshakes {
+            let old_outcomes = old.handshakes.unwrap_or_default().outcomes();
+            for ((outcome, now), (_, old)) in handshakes.outcomes().into_iter().zip(old_outcomes) {
+                handshakes_per_second.insert(outcome, per_second_rounded_up(old, now, millis));
+            }
+        }
+
+        let mut requests_per_second = BTreeMap::new();
+        for ((outcome, now), (_, old)) in now.requests.iter().zip(&old.requests) {
+            requests_per_second.insert(*outcome, per_second_rounded_up(*old, *now, millis));
+        }
+
+        Self {
+            name: printable(name).into_owned(),
+            detail: printable(&now.detail).into_owned(),
+            packets_per_second: now.packets.saturating_sub(old.packets) * 1000 / millis,
+            bits_per_second: now.bytes.saturating_sub(old.bytes) * 8000 / millis,
+            handshakes_per_second,
+            requests_per_second,
+            server: now.server,
+        }
+    }
+
     pub(crate) fn cells(&self) -> [String; 5] {
         let all_outcomes = self.handshakes_per_second.iter().chain(&self.requests_per_second);
         let mut outcomes: Vec<_> = all_outcomes.filter(|(_, rate)| **rate > 0).collect();
@@ -212,13 +230,17 @@ impl Rate {
     }
 }
 
+fn per_second_rounded_up(old: u64, now: u64, millis: u64) -> u64 {
+    (now.saturating_sub(old) * 1000).div_ceil(millis)
+}
+
 fn scaled(number: u64) -> String {
-    let unit =
-        [(1e9, 'G'), (1e6, 'M'), (1e3, 'k')].into_iter().find(|(size, _)| number as f64 >= *size);
-    unit.map_or_else(
-        || number.to_string(),
-        |(size, prefix)| format!("{:.1}{prefix}", number as f64 / size),
-    )
+    for (size, prefix) in [(1e9, 'G'), (1e6, 'M'), (1e3, 'k')] {
+        if number as f64 >= size {
+            return format!("{:.1}{prefix}", number as f64 / size);
+        }
+    }
+    number.to_string()
 }
 
 #[cfg(test)]

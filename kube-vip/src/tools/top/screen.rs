@@ -4,13 +4,13 @@ use std::io;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
 use ratatui::layout::Constraint::{Fill, Length};
-use ratatui::layout::Layout;
-use ratatui::style::Stylize as _;
+use ratatui::layout::{Layout, Rect};
+use ratatui::style::{Style, Stylize as _};
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Paragraph, Row, Table, Wrap};
+use ratatui::{DefaultTerminal, Frame};
 
 use super::{COLUMNS, Rate};
 
@@ -36,27 +36,39 @@ struct Screen {
 
 /// Shows updates until the user quits.
 pub(crate) fn run(title: &str, updates: &Receiver<Update>) -> io::Result<()> {
-    let (mut terminal, mut screen) = (ratatui::try_init()?, Screen::default());
-    let mut show = || loop {
-        if let Some(update) = updates.try_iter().last() {
-            (screen.tables, screen.problem) = update;
+    let mut terminal = ratatui::try_init()?;
+    let result = event_loop(&mut terminal, title, updates);
+    let restored = ratatui::try_restore();
+    result.and(restored)
+}
+
+fn event_loop(
+    terminal: &mut DefaultTerminal,
+    title: &str,
+    updates: &Receiver<Update>,
+) -> io::Result<()> {
+    let mut screen = Screen::default();
+    loop {
+        if let Some((tables, problem)) = updates.try_iter().last() {
+            screen.tables = tables;
+            screen.problem = problem;
         }
         terminal.draw(|frame| screen.draw(frame, title))?;
+
         if event::poll(INPUT_TIMEOUT)?
             && let Event::Key(key) = event::read()?
             && !screen.press(key)
         {
             return Ok(());
         }
-    };
-    show().and(ratatui::try_restore())
+    }
 }
 
 impl Screen {
     fn rows(&self, table: usize) -> impl Iterator<Item = &Rate> {
         self.tables[table]
             .iter()
-            .filter(|it| it.name.contains(&self.filter) || it.detail.contains(&self.filter))
+            .filter(|rate| rate.name.contains(&self.filter) || rate.detail.contains(&self.filter))
     }
 
     /// Returns false to quit.
@@ -64,18 +76,27 @@ impl Screen {
         match key.code {
             KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return false,
             KeyCode::Char(letter) if self.is_typing => self.filter.push(letter),
-            KeyCode::Backspace => drop(self.filter.pop()),
+            KeyCode::Backspace => {
+                self.filter.pop();
+            }
             KeyCode::Char('q') => return false,
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Enter => self.is_typing = false,
-            KeyCode::Esc => (self.filter, self.is_typing) = (String::new(), false),
-            KeyCode::Tab => (self.focus, self.offset) = ((self.focus + 1) % self.tables.len(), 0),
+            KeyCode::Esc => {
+                self.filter.clear();
+                self.is_typing = false;
+            }
+            KeyCode::Tab => {
+                self.focus = (self.focus + 1) % self.tables.len();
+                self.offset = 0;
+            }
             KeyCode::Down => self.offset += 1,
             KeyCode::PageDown => self.offset += PAGE_ROWS,
             KeyCode::Up => self.offset = self.offset.saturating_sub(1),
             KeyCode::PageUp => self.offset = self.offset.saturating_sub(PAGE_ROWS),
             _ => {}
         }
+
         self.offset = self.offset.min(self.rows(self.focus).count().saturating_sub(1));
         true
     }
@@ -88,36 +109,37 @@ impl Screen {
         let [heading, problem, tables @ .., help] =
             Layout::vertical([Length(1), Length(lines), Fill(1), Fill(1), Fill(1), Length(1)])
                 .areas::<6>(frame.area());
+
         frame.render_widget(title.bold(), heading);
         frame.render_widget(Paragraph::new(text).red().wrap(Wrap { trim: true }), problem);
         for (index, area) in tables.into_iter().enumerate() {
-            let has_focus = index == self.focus;
-            let first = if has_focus { self.offset } else { 0 };
-            let room = usize::from(area.height.saturating_sub(FRAME_LINES));
-            let rows = self.rows(index).skip(first).take(room);
-            let more = match self.rows(index).count().saturating_sub(first + room) {
-                0 => String::new(),
-                count => format!(" {count} more "),
-            };
-            let border = if has_focus {
-                ratatui::style::Style::new().cyan()
-            } else {
-                ratatui::style::Style::new().dim()
-            };
-            let last = if COLUMNS[index][4].is_empty() { Length(0) } else { Fill(4) };
-            let table = Table::new(
-                rows.map(|it| row(it.cells())),
-                [Fill(5), Fill(3), Length(10), Length(8), last],
-            )
-            .header(row(COLUMNS[index].map(str::to_owned)).bold())
-            .block(Block::bordered().border_style(border).title_bottom(more));
-            frame.render_widget(table, area);
+            self.draw_table(frame, index, area);
         }
+
         let cursor = if self.is_typing { "_" } else { "" };
         frame.render_widget(
             format!("q quit   Tab next table   ↑↓ scroll   / filter {}{cursor}", self.filter),
             help,
         );
+    }
+
+    fn draw_table(&self, frame: &mut Frame<'_>, index: usize, area: Rect) {
+        let has_focus = index == self.focus;
+        let first = if has_focus { self.offset } else { 0 };
+        let room = usize::from(area.height.saturating_sub(FRAME_LINES));
+        let rows = self.rows(index).skip(first).take(room).map(|rate| row(rate.cells()));
+
+        let more = match self.rows(index).count().saturating_sub(first + room) {
+            0 => String::new(),
+            count => format!(" {count} more "),
+        };
+        let border = if has_focus { Style::new().cyan() } else { Style::new().dim() };
+        let last_width = if COLUMNS[index][4].is_empty() { Length(0) } else { Fill(4) };
+
+        let table = Table::new(rows, [Fill(5), Fill(3), Length(10), Length(8), last_width])
+            .header(row(COLUMNS[index].map(str::to_owned)).bold())
+            .block(Block::bordered().border_style(border).title_bottom(more));
+        frame.render_widget(table, area);
     }
 }
 
