@@ -55,12 +55,13 @@ impl Community {
 
     /// Parses a comma- or whitespace-separated list.
     pub fn list(text: &str) -> Result<Vec<Self>, String> {
-        let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|it| !it.is_empty());
+        let words =
+            text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
         let all = sorted(words.map(str::parse).collect::<Result<_, _>>()?);
-        match all.len() {
-            ..=Self::MOST => Ok(all),
-            count => Err(format!("too many communities: {count} (maximum {})", Self::MOST)),
+        if all.len() > Self::MOST {
+            return Err(format!("too many communities: {} (maximum {})", all.len(), Self::MOST));
         }
+        Ok(all)
     }
 }
 
@@ -78,17 +79,8 @@ impl FromStr for Community {
         if let Some((_, known)) = WELL_KNOWN.iter().find(|(known, _)| *known == name) {
             return Ok(*known);
         }
-        // MetalLB writes large communities with this prefix.
-        let parts = name.strip_prefix("large:").unwrap_or(&name).split(':');
-        let numbers: Option<Vec<u32>> = parts.map(|part| part.parse().ok()).collect();
-        let standard =
-            |high: u32, low: u32| Some(Self::Standard(high.try_into().ok()?, low.try_into().ok()?));
-        let community = match numbers.as_deref() {
-            Some(&[high, low]) => standard(high, low),
-            Some(&[global, first, second]) => Some(Self::Large(global, first, second)),
-            _ => None,
-        };
-        community.ok_or_else(|| {
+
+        parse_numeric(&name).ok_or_else(|| {
             let shown: String = text.chars().take(40).collect();
             format!(
                 "invalid BGP community {shown:?}: expected e.g. 65000:100 (each part up to \
@@ -98,12 +90,26 @@ impl FromStr for Community {
     }
 }
 
+fn parse_numeric(text: &str) -> Option<Community> {
+    // MetalLB writes large communities with this prefix.
+    let parts = text.strip_prefix("large:").unwrap_or(text).split(':');
+    let numbers: Vec<u32> = parts.map(|part| part.parse().ok()).collect::<Option<_>>()?;
+    match numbers[..] {
+        [high, low] => Some(Community::Standard(high.try_into().ok()?, low.try_into().ok()?)),
+        [global, first, second] => Some(Community::Large(global, first, second)),
+        _ => None,
+    }
+}
+
 impl fmt::Display for Community {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (WELL_KNOWN.iter().find(|(_, known)| known == self), self) {
-            (Some((name, _)), _) => f.write_str(name),
-            (None, Self::Standard(high, low)) => write!(f, "{high}:{low}"),
-            (None, Self::Large(global, first, second)) => write!(f, "{global}:{first}:{second}"),
+        if let Some((name, _)) = WELL_KNOWN.iter().find(|(_, known)| known == self) {
+            return f.write_str(name);
+        }
+
+        match self {
+            Self::Standard(high, low) => write!(f, "{high}:{low}"),
+            Self::Large(global, first, second) => write!(f, "{global}:{first}:{second}"),
         }
     }
 }

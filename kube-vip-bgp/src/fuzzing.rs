@@ -27,9 +27,11 @@ pub fn bgp(bytes: &[u8]) {
     let mut now = Instant::now();
     let next_hops = NextHops { v6: Some(Ipv6Addr::LOCALHOST), ..NextHops::default() };
     let mut session = Session::new(settings(), next_hops, now);
+
     let addresses: [IpAddr; 2] = [Ipv4Addr::BROADCAST.into(), Ipv6Addr::LOCALHOST.into()];
     let routes = Arc::new(addresses.map(|address| (address, Attributes::default())).into());
     session.offer(Offer { routes, shutting_down: false });
+
     for piece in bytes.chunks(23) {
         now += Duration::from_millis(100);
         session.receive(piece, now);

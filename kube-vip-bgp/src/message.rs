@@ -48,7 +48,8 @@ impl Family {
 
     /// Parses AFI, a reserved byte and SAFI. `None` unless it is IPv4 or IPv6 unicast.
     fn read(bytes: &[u8]) -> Option<Self> {
-        Self::BOTH.into_iter().find(|it| matches!(bytes, [0, afi, _, UNICAST] if *afi == *it as u8))
+        let &[0, afi, _, UNICAST] = bytes else { return None };
+        Self::BOTH.into_iter().find(|family| *family as u8 == afi)
     }
 }
 
@@ -87,6 +88,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed
     if *marker != MARKER {
         return Err((Notification::NOT_SYNCHRONIZED, Vec::new()));
     }
+
     let length = usize::from(u16::from_be_bytes([high, low]));
     let allowed = match kind {
         OPEN => HEADER + 10..=MAX_LENGTH,
@@ -98,6 +100,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed
     if !allowed.contains(&length) {
         return Err((Notification::BAD_LENGTH, vec![high, low]));
     }
+
     let Some(body) = bytes.get(HEADER..length) else { return Ok(None) };
     let message = match kind {
         OPEN => Message::Open(Open::decode(body)?),
@@ -113,10 +116,13 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed
 pub(crate) fn frame(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
     let length = HEADER + parts.iter().map(|part| part.len()).sum::<usize>();
     debug_assert!(length <= MAX_LENGTH);
+
     out.extend(MARKER);
     out.extend((length as u16).to_be_bytes());
     out.push(kind);
-    parts.iter().for_each(|part| out.extend_from_slice(part));
+    for part in parts {
+        out.extend_from_slice(part);
+    }
 }
 
 pub(crate) fn keepalive(out: &mut Vec<u8>) {
@@ -133,28 +139,7 @@ pub(crate) fn two_octet_as(asn: u32) -> [u8; 2] {
 
 impl Open {
     pub(crate) fn encode(&self, out: &mut Vec<u8>, restart: Option<Restart>) {
-        /// Flags of RFC 4724 §3.
-        const RESTARTED: u16 = 0x8000;
-        const FORWARDING_PRESERVED: u8 = 0x80;
-        let mut capabilities = Vec::new();
-        let mut add = |code, value: &[u8]| {
-            capabilities.extend([code, value.len() as u8]);
-            capabilities.extend_from_slice(value);
-        };
-        self.families.iter().for_each(|family| add(MULTIPROTOCOL, &[0, *family as u8, 0, UNICAST]));
-        add(REFRESHES, &[]);
-        if self.four_octet_as {
-            add(FOUR_OCTET_AS, &self.asn.to_be_bytes());
-        }
-        if self.extended_next_hop {
-            add(EXTENDED_NEXT_HOP, &IPV4_BY_IPV6);
-        }
-        if let Some(Restart { time, restarted }) = restart {
-            let head = time.as_secs().min(0xfff) as u16 | if restarted { RESTARTED } else { 0 };
-            let each = |family: &Family| [0, *family as u8, UNICAST, FORWARDING_PRESERVED];
-            let value = head.to_be_bytes().into_iter().chain(self.families.iter().flat_map(each));
-            add(GRACEFUL_RESTART, &value.collect::<Vec<_>>());
-        }
+        let capabilities = self.encode_capabilities(restart);
         let length = capabilities.len() as u8;
         let parts: [&[u8]; 6] = [
             &[VERSION],
@@ -167,13 +152,46 @@ impl Open {
         frame(out, OPEN, &parts);
     }
 
+    fn encode_capabilities(&self, restart: Option<Restart>) -> Vec<u8> {
+        let mut out = Vec::new();
+        for family in &self.families {
+            capability(&mut out, MULTIPROTOCOL, &[0, *family as u8, 0, UNICAST]);
+        }
+        capability(&mut out, REFRESHES, &[]);
+
+        if self.four_octet_as {
+            capability(&mut out, FOUR_OCTET_AS, &self.asn.to_be_bytes());
+        }
+        if self.extended_next_hop {
+            capability(&mut out, EXTENDED_NEXT_HOP, &IPV4_BY_IPV6);
+        }
+        if let Some(restart) = restart {
+            capability(&mut out, GRACEFUL_RESTART, &self.encode_restart(restart));
+        }
+        out
+    }
+
+    fn encode_restart(&self, Restart { time, restarted }: Restart) -> Vec<u8> {
+        /// Flags of RFC 4724 §3.
+        const RESTARTED: u16 = 0x8000;
+        const FORWARDING_PRESERVED: u8 = 0x80;
+
+        let seconds = time.as_secs().min(0xfff) as u16;
+        let flags = if restarted { RESTARTED } else { 0 };
+        let mut value = (flags | seconds).to_be_bytes().to_vec();
+        for family in &self.families {
+            value.extend([0, *family as u8, UNICAST, FORWARDING_PRESERVED]);
+        }
+        value
+    }
+
     fn decode(body: &[u8]) -> Result<Self, Malformed> {
-        let malformed = || (Notification::BAD_OPEN, Vec::new());
         let (&[version, as0, as1, hold0, hold1, id @ .., length], rest) =
-            body.split_first_chunk::<10>().ok_or_else(malformed)?;
+            body.split_first_chunk::<10>().ok_or_else(bad_open)?;
         if version != VERSION {
             return Err((Notification::BAD_VERSION, vec![0, VERSION]));
         }
+
         let mut open = Self {
             asn: u16::from_be_bytes([as0, as1]).into(),
             hold_time: u16::from_be_bytes([hold0, hold1]),
@@ -182,6 +200,7 @@ impl Open {
             four_octet_as: false,
             extended_next_hop: false,
         };
+
         let (length, parameters, width) = match rest {
             [EXTENDED_LENGTHS, high, low, parameters @ ..] if length != 0 => {
                 (u16::from_be_bytes([*high, *low]), parameters, 2)
@@ -189,33 +208,51 @@ impl Open {
             _ => (length.into(), rest, 1),
         };
         if usize::from(length) != parameters.len() {
-            return Err(malformed());
+            return Err(bad_open());
         }
+
+        open.decode_parameters(parameters, width)?;
+        Ok(open)
+    }
+
+    /// Reads the capabilities from optional parameters whose length fields have `width` bytes.
+    fn decode_parameters(&mut self, parameters: &[u8], width: usize) -> Result<(), Malformed> {
         let mut is_multiprotocol = false;
-        for (kind, capabilities) in items(parameters, width).ok_or_else(malformed)? {
+        for (kind, capabilities) in items(parameters, width).ok_or_else(bad_open)? {
             if kind != CAPABILITIES {
                 return Err((Notification::BAD_PARAMETER, Vec::new()));
             }
-            for (code, value) in items(capabilities, 1).ok_or_else(malformed)? {
+            for (code, value) in items(capabilities, 1).ok_or_else(bad_open)? {
                 is_multiprotocol |= code == MULTIPROTOCOL;
                 match code {
-                    MULTIPROTOCOL => open.families.extend(Family::read(value)),
+                    MULTIPROTOCOL => self.families.extend(Family::read(value)),
                     FOUR_OCTET_AS => {
-                        open.asn = u32::from_be_bytes(value.try_into().map_err(|_| malformed())?);
-                        open.four_octet_as = true;
+                        self.asn = u32::from_be_bytes(value.try_into().map_err(|_| bad_open())?);
+                        self.four_octet_as = true;
                     }
                     EXTENDED_NEXT_HOP => {
-                        open.extended_next_hop |= value.chunks(6).any(|it| it == IPV4_BY_IPV6);
+                        self.extended_next_hop |=
+                            value.chunks(6).any(|entry| entry == IPV4_BY_IPV6);
                     }
                     _ => {}
                 }
             }
         }
+
         if !is_multiprotocol {
-            open.families.push(Family::V4);
+            self.families.push(Family::V4);
         }
-        Ok(open)
+        Ok(())
     }
+}
+
+fn bad_open() -> Malformed {
+    (Notification::BAD_OPEN, Vec::new())
+}
+
+fn capability(out: &mut Vec<u8>, code: u8, value: &[u8]) {
+    out.extend([code, value.len() as u8]);
+    out.extend_from_slice(value);
 }
 
 /// AFI and SAFI of the routes, AFI of their next hops (RFC 8950 §4).

@@ -58,7 +58,11 @@ impl NextHops {
         // Without a global address, send the link-local address twice, as FRR does.
         let v6 = self.v6.or(self.link_local).map(|first| NextHop::V6(first, self.link_local));
         match family {
-            Family::V4 => self.v4.map(NextHop::V4).or(v6.filter(|_| extended)),
+            Family::V4 => match self.v4 {
+                Some(address) => Some(NextHop::V4(address)),
+                None if extended => v6,
+                None => None,
+            },
             Family::V6 => v6,
         }
     }
@@ -83,8 +87,13 @@ impl Path {
                 update(out, &[], &attributes, &routes);
                 continue;
             };
-            let hops: Vec<u8> = [first].iter().chain(&second).flat_map(Ipv6Addr::octets).collect();
+
+            let mut hops = first.octets().to_vec();
+            if let Some(link_local) = second {
+                hops.extend(link_local.octets());
+            }
             let head = [0, self.family as u8, UNICAST, hops.len() as u8];
+
             // `MP_REACH_NLRI` must be the first attribute (RFC 7606 §5.1).
             let mut all = Vec::new();
             attribute(&mut all, MP_REACH_NLRI, &[&head[..], &hops, &[0], &routes].concat());
@@ -96,15 +105,17 @@ impl Path {
     /// Defaults to origin IGP and no MED like Go kube-vip, because ECMP requires equal attributes.
     fn attributes(&self, chosen: &Attributes) -> Vec<u8> {
         let mut out = Vec::new();
-        let sequence = |asn: &[u8]| [&[AS_SEQUENCE, 1], asn].concat();
-        let long = sequence(&self.local_as.to_be_bytes());
-        let short = sequence(&two_octet_as(self.local_as));
         attribute(&mut out, ORIGIN, &[IGP]);
-        match (self.internal, self.four_octet_as) {
-            (true, _) => attribute(&mut out, AS_PATH, &[]),
-            (false, true) => attribute(&mut out, AS_PATH, &long),
-            (false, false) => attribute(&mut out, AS_PATH, &short),
+
+        let four_octet_path = as_sequence(&self.local_as.to_be_bytes());
+        if self.internal {
+            attribute(&mut out, AS_PATH, &[]);
+        } else if self.four_octet_as {
+            attribute(&mut out, AS_PATH, &four_octet_path);
+        } else {
+            attribute(&mut out, AS_PATH, &as_sequence(&two_octet_as(self.local_as)));
         }
+
         if let NextHop::V4(address) = self.next_hop {
             attribute(&mut out, NEXT_HOP, &address.octets());
         }
@@ -115,18 +126,21 @@ impl Path {
             let preference = chosen.local_pref.unwrap_or(DEFAULT_LOCAL_PREF);
             attribute(&mut out, LOCAL_PREF, &preference.to_be_bytes());
         }
-        let (mut standard, mut large) = (Vec::new(), Vec::new());
+
+        let mut standard = Vec::new();
+        let mut large = Vec::new();
         for community in &chosen.communities {
             match *community {
                 Community::Standard(a, b) => standard.extend([a, b].map(u16::to_be_bytes).concat()),
                 Community::Large(a, b, c) => large.extend([a, b, c].map(u32::to_be_bytes).concat()),
             }
         }
+
         if !standard.is_empty() {
             attribute(&mut out, COMMUNITIES, &standard);
         }
         if !self.internal && !self.four_octet_as && self.local_as > u16::MAX.into() {
-            attribute(&mut out, AS4_PATH, &long);
+            attribute(&mut out, AS4_PATH, &four_octet_path);
         }
         if !large.is_empty() {
             attribute(&mut out, LARGE_COMMUNITY, &large);
@@ -135,9 +149,16 @@ impl Path {
     }
 }
 
+/// A path that consists of one AS number.
+fn as_sequence(asn: &[u8]) -> Vec<u8> {
+    [&[AS_SEQUENCE, 1], asn].concat()
+}
+
 /// Appends the UPDATEs that withdraw `networks`.
 pub(crate) fn withdraw(out: &mut Vec<u8>, family: Family, networks: &[IpNet]) {
-    prefixes(networks, MAX_LENGTH - OVERHEAD).for_each(|routes| unreachable(out, family, &routes));
+    for routes in prefixes(networks, MAX_LENGTH - OVERHEAD) {
+        unreachable(out, family, &routes);
+    }
 }
 
 /// Appends the End-of-RIB marker, an empty withdrawal (RFC 4724 §2).
@@ -155,8 +176,9 @@ fn unreachable(out: &mut Vec<u8>, family: Family, routes: &[u8]) {
 }
 
 fn update(out: &mut Vec<u8>, withdrawn: &[u8], attributes: &[u8], routes: &[u8]) {
-    let length = |part: &[u8]| (part.len() as u16).to_be_bytes();
-    frame(out, UPDATE, &[&length(withdrawn), withdrawn, &length(attributes), attributes, routes]);
+    let withdrawn_length = (withdrawn.len() as u16).to_be_bytes();
+    let attributes_length = (attributes.len() as u16).to_be_bytes();
+    frame(out, UPDATE, &[&withdrawn_length, withdrawn, &attributes_length, attributes, routes]);
 }
 
 fn attribute(out: &mut Vec<u8>, (flags, code): Kind, value: &[u8]) {
@@ -170,7 +192,7 @@ fn attribute(out: &mut Vec<u8>, (flags, code): Kind, value: &[u8]) {
 /// Encodes prefixes of one family, in pieces of at most `room` bytes.
 fn prefixes(networks: &[IpNet], room: usize) -> impl Iterator<Item = Vec<u8>> {
     let longest = networks.first().map_or(1, |first| prefix(&first.addr().into()).len());
-    networks.chunks(room / longest).map(|some| some.iter().flat_map(prefix).collect())
+    networks.chunks(room / longest).map(|chunk| chunk.iter().flat_map(prefix).collect())
 }
 
 fn prefix(network: &IpNet) -> Vec<u8> {

@@ -41,7 +41,6 @@ pub struct Packet {
 impl Packet {
     /// Returns the UDP payload.
     pub fn encode(&self) -> Vec<u8> {
-        let micros = |time: Duration| u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
         let flags = (u8::from(self.poll) * POLL) | (u8::from(self.is_final) * FINAL);
         let head = [
             VERSION << 5 | self.diagnostic,
@@ -49,11 +48,12 @@ impl Packet {
             self.multiplier,
             LENGTH as u8,
         ];
+
         let words = [
             self.my_discriminator,
             self.your_discriminator,
-            micros(self.desired_tx),
-            micros(self.required_rx),
+            to_micros(self.desired_tx),
+            to_micros(self.required_rx),
             0,
         ];
         head.into_iter().chain(words.into_iter().flat_map(u32::to_be_bytes)).collect()
@@ -61,19 +61,12 @@ impl Packet {
 
     /// `None` if the datagram fails the session-independent checks of RFC 5880 §6.8.6.
     pub fn decode(datagram: &[u8]) -> Option<Self> {
-        let &[
-            [first, flags, multiplier, length],
-            my_discriminator,
-            your_discriminator,
-            tx,
-            rx,
-            _,
-            ..,
-        ] = datagram.as_chunks::<4>().0
-        else {
+        let (words, _) = datagram.as_chunks::<4>();
+        let &[head, my_discriminator, your_discriminator, tx, rx, _, ..] = words else {
             return None;
         };
-        let micros = |word| Duration::from_micros(u32::from_be_bytes(word).into());
+        let [first, flags, multiplier, length] = head;
+
         let packet = Self {
             diagnostic: first & 0x1f,
             state: [State::AdminDown, State::Down, State::Init, State::Up][usize::from(flags >> 6)],
@@ -82,9 +75,10 @@ impl Packet {
             multiplier,
             my_discriminator: u32::from_be_bytes(my_discriminator),
             your_discriminator: u32::from_be_bytes(your_discriminator),
-            desired_tx: micros(tx),
-            required_rx: micros(rx),
+            desired_tx: from_micros(tx),
+            required_rx: from_micros(rx),
         };
+
         let is_valid = first >> 5 == VERSION
             && (LENGTH..=datagram.len()).contains(&length.into())
             && flags & (AUTHENTICATED | MULTIPOINT) == 0
@@ -94,4 +88,12 @@ impl Packet {
                 || matches!(packet.state, State::Down | State::AdminDown));
         is_valid.then_some(packet)
     }
+}
+
+fn to_micros(time: Duration) -> u32 {
+    u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
+}
+
+fn from_micros(word: [u8; 4]) -> Duration {
+    Duration::from_micros(u32::from_be_bytes(word).into())
 }

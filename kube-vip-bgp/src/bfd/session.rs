@@ -95,6 +95,7 @@ impl Session {
         self.last_received = Some((packet, now));
         self.polling &= !packet.is_final;
         self.owes_final |= packet.poll;
+
         match (self.state, packet.state) {
             (State::Init | State::Up, State::AdminDown) => self.enter(State::Down, NEIGHBOUR_DOWN),
             (State::Down, State::Down) => self.enter(State::Init, self.diagnostic),
@@ -113,19 +114,23 @@ impl Session {
 
     /// Runs the timers; returns the packet to send, if one is due.
     pub fn tick(&mut self, now: Instant) -> Option<Packet> {
-        if self.detection_deadline().is_some_and(|at| at <= now) {
+        if self.detection_deadline().is_some_and(|deadline| deadline <= now) {
             self.last_received = None;
             if matches!(self.state, State::Init | State::Up) {
                 self.fail(DETECTION_TIME_EXPIRED);
             }
         }
+
         let is_final = std::mem::take(&mut self.owes_final);
         if !is_final {
-            self.transmit_deadline(now).filter(|at| *at <= now)?;
+            if self.transmit_deadline(now).is_none_or(|deadline| deadline > now) {
+                return None;
+            }
             self.last_sent = Some(now);
             self.jitter_state =
                 self.jitter_state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         }
+
         Some(Packet {
             diagnostic: self.diagnostic,
             state: self.state,
@@ -141,17 +146,21 @@ impl Session {
 
     /// When the next [`Self::tick`] is due.
     pub fn deadline(&self, now: Instant) -> Option<Instant> {
-        self.transmit_deadline(now).into_iter().chain(self.detection_deadline()).min()
+        [self.transmit_deadline(now), self.detection_deadline()].into_iter().flatten().min()
     }
 
     fn fail(&mut self, diagnostic: u8) {
-        self.failures += u64::from(self.state == State::Up);
+        if self.state == State::Up {
+            self.failures += 1;
+        }
         self.enter(State::Down, diagnostic);
     }
 
     fn enter(&mut self, state: State, diagnostic: u8) {
         let before = self.desired_tx();
-        (self.state, self.diagnostic, self.last_sent) = (state, diagnostic, None);
+        self.state = state;
+        self.diagnostic = diagnostic;
+        self.last_sent = None;
         self.polling = state == State::Up && self.desired_tx() != before;
     }
 
@@ -176,8 +185,9 @@ impl Session {
 
     /// When the detection time expires (§6.8.4).
     fn detection_deadline(&self) -> Option<Instant> {
-        let (packet, at) = self.last_received?;
-        Some(at + self.timers.receive.max(packet.desired_tx) * packet.multiplier.into())
+        let (packet, received_at) = self.last_received?;
+        let interval = self.timers.receive.max(packet.desired_tx);
+        Some(received_at + interval * packet.multiplier.into())
     }
 }
 

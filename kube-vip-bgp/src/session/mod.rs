@@ -119,6 +119,14 @@ struct Advertised {
     refresh: Vec<Family>,
 }
 
+/// The advertised and the offered routes, while UPDATEs are made for their difference.
+struct Comparison<'a> {
+    advertised: &'a Advertised,
+    offer: &'a Offer,
+    old: BTreeMap<IpNet, &'a Attributes>,
+    new: BTreeMap<IpNet, &'a Attributes>,
+}
+
 /// The state machine. After each call, send [`Self::output`]; call [`Self::tick`] at [`Self::deadline`].
 #[derive(Debug)]
 pub struct Session {
@@ -157,6 +165,7 @@ impl Session {
             extended_next_hop: settings.over_ipv6,
         };
         open.encode(&mut output, settings.restart);
+
         Self {
             hold_time: settings.hold_time.max(OPEN_TIMEOUT),
             settings,
@@ -216,6 +225,7 @@ impl Session {
     pub fn receive(&mut self, bytes: &[u8], now: Instant) {
         let mut input = std::mem::take(&mut self.input);
         input.extend_from_slice(bytes);
+
         let mut rest = &input[..];
         while self.end.is_none() {
             match message::decode(rest) {
@@ -240,20 +250,23 @@ impl Session {
         if self.end.is_some() {
             return;
         }
-        if self.hold_deadline().is_some_and(|at| at <= now) {
+        if self.hold_deadline().is_some_and(|deadline| deadline <= now) {
             return self.fail(End::Silent(self.hold_time), Notification::HOLD_TIMER_EXPIRED, &[]);
         }
+
         if !self.output.is_empty() {
             if self.last_progress + SEND_HOLD <= now {
                 self.close(Notification::SEND_HOLD_TIMER_EXPIRED);
             }
             return;
         }
+
         self.last_progress = now;
-        if self.keepalive_deadline().is_some_and(|at| at <= now) {
+        if self.keepalive_deadline().is_some_and(|deadline| deadline <= now) {
             self.last_keepalive = now;
             message::keepalive(&mut self.output);
         }
+
         self.held_until = self.held_until.filter(|until| now < *until);
         if self.state == State::Established && self.held_until.is_none() {
             self.update();
@@ -262,9 +275,10 @@ impl Session {
 
     /// When the next [`Self::tick`] is due.
     pub fn deadline(&self) -> Option<Instant> {
-        let sending = match self.output.is_empty() {
-            true => [self.keepalive_deadline(), self.held_until],
-            false => [Some(self.last_progress + SEND_HOLD), None],
+        let sending = if self.output.is_empty() {
+            [self.keepalive_deadline(), self.held_until]
+        } else {
+            [Some(self.last_progress + SEND_HOLD), None]
         };
         sending.into_iter().chain([self.hold_deadline()]).flatten().min()
     }
@@ -289,50 +303,58 @@ impl Session {
 
     /// The number of routes that the router has from this session.
     pub fn announced(&self) -> usize {
-        let Some(advertised) = self.advertised.as_ref().filter(|_| self.end.is_none()) else {
+        if self.end.is_some() {
             return 0;
-        };
-        let sent =
-            Family::BOTH.map(|family| self.next_hop(&advertised.next_hops, family).is_some());
+        }
+        let Some(advertised) = &self.advertised else { return 0 };
+
+        let sends_v4 = self.next_hop(&advertised.next_hops, Family::V4).is_some();
+        let sends_v6 = self.next_hop(&advertised.next_hops, Family::V6).is_some();
         let all = prefixes(&advertised.offer, &advertised.aggregates);
-        all.filter(|(prefix, _)| sent[usize::from(prefix.addr().is_ipv6())]).count()
+        all.filter(|(prefix, _)| if prefix.addr().is_ipv4() { sends_v4 } else { sends_v6 }).count()
     }
 
     /// Why offered routes of an established session are not announced, for each family that this concerns.
     pub fn obstacles(&self) -> Vec<String> {
         let (Some(remote), Some(offer)) = (&self.remote, &self.offer) else { return Vec::new() };
-        let obstacle = |(family, name, setting)| {
-            prefixes(offer, &self.aggregates)
-                .find(|(prefix, _)| Family::of(&prefix.addr()) == family)?;
+
+        let families = [(Family::V4, "IPv4", "mpbgp_ipv4"), (Family::V6, "IPv6", "mpbgp_ipv6")];
+        let mut obstacles = Vec::new();
+        for (family, name, setting) in families {
+            let is_offered = prefixes(offer, &self.aggregates)
+                .any(|(prefix, _)| Family::of(&prefix.addr()) == family);
+            if !is_offered {
+                continue;
+            }
+
             if !remote.families.contains(&family) {
-                return Some(format!(
-                    "the router has not activated {name} unicast for this session"
+                obstacles
+                    .push(format!("the router has not activated {name} unicast for this session"));
+            } else if self.next_hop(&self.next_hops, family).is_none() {
+                obstacles.push(format!(
+                    "this host has no {name} address to be the next hop; add one, or set {setting}"
                 ));
             }
-            self.next_hop(&self.next_hops, family).is_none().then(|| {
-                format!(
-                    "this host has no {name} address to be the next hop; add one, or set {setting}"
-                )
-            })
-        };
-        let families = [(Family::V4, "IPv4", "mpbgp_ipv4"), (Family::V6, "IPv6", "mpbgp_ipv6")];
-        families.into_iter().filter_map(obstacle).collect()
+        }
+        obstacles
     }
 
     fn handle_message(&mut self, message: Message, now: Instant) {
         match (self.state, message) {
             (_, Message::Notification(notification)) => {
-                (self.state, self.end) = (State::Idle, Some(End::Received(notification)));
+                self.state = State::Idle;
+                self.end = Some(End::Received(notification));
                 self.output.clear();
             }
-            (State::OpenSent, Message::Open(open)) => self.open(open, now),
+            (State::OpenSent, Message::Open(open)) => self.handle_open(open, now),
             (State::OpenConfirm, Message::Keepalive) => {
                 self.state = State::Established;
                 self.held_until = Some(now + self.settings.hold_down);
             }
             (State::Established, Message::Keepalive | Message::Update) => {}
             (State::Established, Message::RouteRefresh(family)) => {
-                if let Some((advertised, family)) = self.advertised.as_mut().zip(family)
+                if let Some(advertised) = &mut self.advertised
+                    && let Some(family) = family
                     && !advertised.refresh.contains(&family)
                 {
                     advertised.refresh.push(family);
@@ -344,35 +366,43 @@ impl Session {
         }
     }
 
-    fn open(&mut self, open: Open, now: Instant) {
+    fn handle_open(&mut self, open: Open, now: Instant) {
         let Settings { local_as, router_id, remote_as, hold_time, .. } = self.settings;
         if remote_as == Some(ANY_EXTERNAL_AS) {
             if open.asn == local_as {
                 return self.close(Notification::BAD_AS);
             }
-        } else if let Some(expected) = remote_as.filter(|expected| *expected != open.asn) {
+        } else if let Some(expected) = remote_as
+            && expected != open.asn
+        {
             let end = End::OtherAs { found: open.asn, expected };
             return self.fail(end, Notification::BAD_AS, &[]);
         }
+
         // RFC 7607 §2.
         if open.asn == 0 {
             return self.close(Notification::BAD_AS);
         }
         // RFC 6286 §2.2.
-        if open.router_id.is_unspecified() || (open.asn, open.router_id) == (local_as, router_id) {
+        if open.router_id.is_unspecified() || (open.asn == local_as && open.router_id == router_id)
+        {
             return self.close(Notification::BAD_IDENTIFIER);
         }
         if matches!(open.hold_time, 1 | 2) {
             return self.close(Notification::BAD_HOLD_TIME);
         }
+
         self.hold_time = hold_time.min(Duration::from_secs(open.hold_time.into()));
-        (self.state, self.remote, self.last_keepalive) = (State::OpenConfirm, Some(open), now);
+        self.state = State::OpenConfirm;
+        self.remote = Some(open);
+        self.last_keepalive = now;
         message::keepalive(&mut self.output);
     }
 
     fn fail(&mut self, end: End, notification: Notification, data: &[u8]) {
         message::notification(&mut self.output, notification, data);
-        (self.state, self.end) = (State::Idle, Some(end));
+        self.state = State::Idle;
+        self.end = Some(end);
     }
 
     fn hold_deadline(&self) -> Option<Instant> {
@@ -380,8 +410,9 @@ impl Session {
     }
 
     fn keepalive_deadline(&self) -> Option<Instant> {
-        let (configured, most) = (self.settings.keepalive, self.hold_time / 3);
-        let interval = if configured.is_zero() { most } else { configured.min(most) };
+        let configured = self.settings.keepalive;
+        let longest = self.hold_time / 3;
+        let interval = if configured.is_zero() { longest } else { configured.min(longest) };
         (self.remote.is_some() && !interval.is_zero()).then(|| self.last_keepalive + interval)
     }
 
@@ -394,54 +425,28 @@ impl Session {
     /// Queues UPDATEs for the difference between the advertised and the offered routes.
     fn update(&mut self) {
         let (Some(offer), Some(remote)) = (&self.offer, &self.remote) else { return };
-        let is_same = |advertised: &Advertised| {
-            advertised.offer == *offer
-                && advertised.aggregates == self.aggregates
-                && advertised.next_hops == self.next_hops
-                && advertised.attributes == self.settings.attributes
-                && advertised.refresh.is_empty()
-        };
-        if self.advertised.as_ref().is_some_and(is_same) {
+        if self.is_advertised(offer) {
             return;
         }
-        let (is_first, advertised) =
-            (self.advertised.is_none(), self.advertised.take().unwrap_or_default());
-        let old = BTreeMap::from_iter(prefixes(&advertised.offer, &advertised.aggregates));
-        let new = BTreeMap::from_iter(prefixes(offer, &self.aggregates));
+
+        let is_first = self.advertised.is_none();
+        let advertised = self.advertised.take().unwrap_or_default();
+        let comparison = Comparison {
+            advertised: &advertised,
+            offer,
+            old: prefixes(&advertised.offer, &advertised.aggregates).collect(),
+            new: prefixes(offer, &self.aggregates).collect(),
+        };
 
         let mut out = Vec::new();
-        for family in Family::BOTH.into_iter().filter(|it| remote.families.contains(it)) {
-            let [old_hop, new_hop] =
-                [&advertised.next_hops, &self.next_hops].map(|hops| self.next_hop(hops, family));
-            let is_selected = |prefix: &&IpNet| Family::of(&prefix.addr()) == family;
-            if let Some(next_hop) = new_hop {
-                let all = old_hop != new_hop
-                    || advertised.attributes != self.settings.attributes
-                    || advertised.offer.shutting_down != offer.shutting_down
-                    || advertised.refresh.contains(&family);
-                let mut groups: BTreeMap<&Attributes, Vec<IpNet>> = BTreeMap::new();
-                for (address, attributes) in new.iter().filter(|(it, _)| is_selected(it)) {
-                    if all || old.get(address) != Some(attributes) {
-                        groups.entry(attributes).or_default().push(*address);
-                    }
-                }
-                let (local_as, four_octet_as) = (self.settings.local_as, remote.four_octet_as);
-                let internal = remote.asn == local_as;
-                let path = Path { family, next_hop, local_as, internal, four_octet_as };
-                for (attributes, addresses) in groups {
-                    path.announce(&mut out, &self.attributes(attributes, offer), &addresses);
-                }
-            }
-            if old_hop.is_some() {
-                let is_gone = |prefix: &&IpNet| new_hop.is_none() || !new.contains_key(prefix);
-                let gone: Vec<IpNet> =
-                    old.keys().filter(is_selected).filter(is_gone).copied().collect();
-                update::withdraw(&mut out, family, &gone);
-            }
+        for family in Family::BOTH.into_iter().filter(|family| remote.families.contains(family)) {
+            self.announce_changed(&mut out, family, remote, &comparison);
+            self.withdraw_removed(&mut out, family, &comparison);
             if is_first {
                 update::end_of_rib(&mut out, family);
             }
         }
+
         self.advertised = Some(Advertised {
             offer: offer.clone(),
             aggregates: Arc::clone(&self.aggregates),
@@ -450,6 +455,68 @@ impl Session {
             refresh: Vec::new(),
         });
         self.output.append(&mut out);
+    }
+
+    /// Whether the router already has `offer` with the current settings, and has asked for no refresh.
+    fn is_advertised(&self, offer: &Offer) -> bool {
+        let Some(advertised) = &self.advertised else { return false };
+        advertised.offer == *offer
+            && advertised.aggregates == self.aggregates
+            && advertised.next_hops == self.next_hops
+            && advertised.attributes == self.settings.attributes
+            && advertised.refresh.is_empty()
+    }
+
+    fn announce_changed(
+        &self,
+        out: &mut Vec<u8>,
+        family: Family,
+        remote: &Open,
+        comparison: &Comparison<'_>,
+    ) {
+        let Comparison { advertised, offer, old, new } = comparison;
+        let Some(next_hop) = self.next_hop(&self.next_hops, family) else { return };
+        let resends_all = self.next_hop(&advertised.next_hops, family) != Some(next_hop)
+            || advertised.attributes != self.settings.attributes
+            || advertised.offer.shutting_down != offer.shutting_down
+            || advertised.refresh.contains(&family);
+
+        let mut groups: BTreeMap<&Attributes, Vec<IpNet>> = BTreeMap::new();
+        for (prefix, attributes) in new {
+            if Family::of(&prefix.addr()) == family
+                && (resends_all || old.get(prefix) != Some(attributes))
+            {
+                groups.entry(attributes).or_default().push(*prefix);
+            }
+        }
+
+        let local_as = self.settings.local_as;
+        let path = Path {
+            family,
+            next_hop,
+            local_as,
+            internal: remote.asn == local_as,
+            four_octet_as: remote.four_octet_as,
+        };
+        for (attributes, networks) in groups {
+            path.announce(out, &self.attributes(attributes, offer), &networks);
+        }
+    }
+
+    fn withdraw_removed(&self, out: &mut Vec<u8>, family: Family, comparison: &Comparison<'_>) {
+        let Comparison { advertised, old, new, .. } = comparison;
+        if self.next_hop(&advertised.next_hops, family).is_none() {
+            return;
+        }
+
+        let withdraws_all = self.next_hop(&self.next_hops, family).is_none();
+        let removed: Vec<IpNet> = old
+            .keys()
+            .filter(|prefix| Family::of(&prefix.addr()) == family)
+            .filter(|prefix| withdraws_all || !new.contains_key(prefix))
+            .copied()
+            .collect();
+        update::withdraw(out, family, &removed);
     }
 
     /// Merges a route's attributes with the per-router and graceful-shutdown attributes.
