@@ -40,25 +40,37 @@ impl BgpAnnouncer {
 
     /// Starts, updates and stops sessions to match `peerings`.
     fn peer_with(&mut self, peerings: &[Peering]) {
-        if self.sessions.iter().map(|it| &it.peering).eq(peerings) {
+        if self.sessions.iter().map(|session| &session.peering).eq(peerings) {
             return;
         }
+
         let mut old = std::mem::take(&mut self.sessions);
-        let gone =
-            old.extract_if(.., |it| !peerings.iter().any(|new| is_same_session(&it.peering, new)));
-        let mut ending = Vec::from_iter(gone.map(|it| {
-            (it.peering.router.address.clone(), tokio::spawn(it.stop(ShutdownReason::Deconfigured)))
-        }));
-        for peering in peerings {
-            let running = old.extract_if(.., |it| is_same_session(&it.peering, peering)).next();
-            self.sessions.push(if let Some(session) = running {
-                session.update(peering)
-            } else {
-                let replaced = ending.extract_if(.., |it| it.0 == peering.router.address).next();
-                let (shared, routes) = (Arc::clone(&self.shared), self.desired_routes.subscribe());
-                Handle::start(peering.clone(), shared, routes, replaced.map(|it| it.1))
-            });
+        let is_obsolete = |session: &mut Handle| {
+            !peerings.iter().any(|new| is_same_session(&session.peering, new))
+        };
+        let mut ending = Vec::new();
+        for session in old.extract_if(.., is_obsolete) {
+            let address = session.peering.router.address.clone();
+            let task = tokio::spawn(session.stop(ShutdownReason::Deconfigured));
+            ending.push((address, task));
         }
+
+        for peering in peerings {
+            let running =
+                old.extract_if(.., |session| is_same_session(&session.peering, peering)).next();
+            if let Some(session) = running {
+                self.sessions.push(session.update(peering));
+                continue;
+            }
+
+            let replaced =
+                ending.extract_if(.., |(address, _)| *address == peering.router.address).next();
+            let predecessor = replaced.map(|(_, task)| task);
+            let shared = Arc::clone(&self.shared);
+            let routes = self.desired_routes.subscribe();
+            self.sessions.push(Handle::start(peering.clone(), shared, routes, predecessor));
+        }
+
         self.listeners.serve(self.sessions.iter().filter_map(Handle::passive).collect());
     }
 }
@@ -80,7 +92,11 @@ impl Announcer for BgpAnnouncer {
         if self.shutdown_reason.is_some() {
             return;
         }
-        let Some(routing) = &desired.routing else { return self.peer_with(&[]) };
+        let Some(routing) = &desired.routing else {
+            self.peer_with(&[]);
+            return;
+        };
+
         self.desired_routes.send_if_modified(|desired_routes| {
             let before = desired_routes.clone();
             if routing.drained {
@@ -97,18 +113,21 @@ impl Announcer for BgpAnnouncer {
             }
             *desired_routes != before
         });
+
         self.peer_with(&routing.peerings);
     }
 
     fn trouble(&self) -> Option<String> {
         let sessions = self.sessions();
-        let is_heard = sessions.iter().any(|it| it.state == State::Established);
-        let words = match sessions.len() {
-            0 if self.options.is_mixed => return None,
-            0 => "no BGP router is configured for this node yet",
-            _ => "no BGP session is established",
-        };
-        (!is_heard).then(|| words.to_owned())
+        if sessions.is_empty() {
+            if self.options.is_mixed {
+                return None;
+            }
+            return Some("no BGP router is configured for this node yet".to_owned());
+        }
+
+        let is_heard = sessions.iter().any(|session| session.state == State::Established);
+        (!is_heard).then(|| "no BGP session is established".to_owned())
     }
 
     fn is_heard(&self) -> bool {
@@ -120,7 +139,7 @@ impl Announcer for BgpAnnouncer {
     }
 
     fn leave(&mut self, keeps_data_plane: bool) {
-        let is_graceful = |it: &Handle| it.peering.speaker.restart_time.is_some();
+        let is_graceful = |session: &Handle| session.peering.speaker.restart_time.is_some();
         let is_drained = self.desired_routes.borrow().drained_at.is_some();
         if keeps_data_plane && !is_drained && self.sessions.iter().any(is_graceful) {
             self.shutdown_reason = Some(ShutdownReason::Restart);
@@ -133,9 +152,10 @@ impl Announcer for BgpAnnouncer {
     fn stop(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let drained_at = self.desired_routes.borrow().drained_at;
-            if self.sessions().iter().any(|it| it.announced > 0) {
+            if self.sessions().iter().any(|session| session.announced > 0) {
                 sleep_until(drained_at.map_or_else(Instant::now, |at| at + DRAIN_DELAY)).await;
             }
+
             self.listeners = Listeners::default();
             let shutdown_reason = *self.shutdown_reason.get_or_insert(ShutdownReason::Shutdown);
             join_all(self.sessions.drain(..).map(|session| session.stop(shutdown_reason))).await;

@@ -68,21 +68,25 @@ impl Bfd {
     ) -> io::Result<Monitor> {
         local.set_port(PORT);
         remote.set_port(PORT);
+
         let mut thread = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let thread = match &mut *thread {
             Some(thread) => thread,
             none => none.insert(Thread::start()?),
         };
         let _context = thread.runtime.enter();
+
         let receiver = match thread.receivers.get(&local).and_then(Weak::upgrade) {
             Some(receiver) => receiver,
             None => Arc::new(Receiver::open(local)?),
         };
-        thread.receivers.retain(|_, it| it.strong_count() > 0);
+        thread.receivers.retain(|_, receiver| receiver.strong_count() > 0);
         thread.receivers.insert(local, Arc::downgrade(&receiver));
+
         let random = RandomState::new().hash_one(remote) as u32;
         let session = Session::new(timers, NonZeroU32::new(random).unwrap_or(NonZeroU32::MIN));
-        let (sender, (health_sender, health)) = (sender(local)?, watch::channel(Health::default()));
+        let sender = open_sender(local)?;
+        let (health_sender, health) = watch::channel(Health::default());
         let task = thread.runtime.spawn(run(session, sender, receiver, remote, health_sender));
         Ok(Monitor { ends: [local.ip(), remote.ip()], health, task })
     }
@@ -91,7 +95,8 @@ impl Bfd {
 impl Thread {
     fn start() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let (handle, (alive, ended)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (alive, ended) = oneshot::channel();
         std::thread::Builder::new()
             .name("bfd".to_owned())
             .spawn(move || runtime.block_on(ended))?;
@@ -141,9 +146,11 @@ async fn run(
         if session.state() == State::AdminDown {
             return;
         }
+
         let new = Health { state: session.state(), failures: session.failures() };
         health.send_if_modified(|old| std::mem::replace(old, new) != new);
-        let deadline = session.deadline(now).map(|at| sleep_until(at.into()));
+
+        let deadline = session.deadline(now).map(|time| sleep_until(time.into()));
         tokio::select! {
             biased;
             () = health.closed() => session.shut_down(),
@@ -163,27 +170,29 @@ struct Receiver {
 
 impl Receiver {
     fn open(local: SocketAddr) -> io::Result<Self> {
-        let socket = datagrams(local)?;
+        let socket = udp_socket(local)?;
         socket.attach_filter(&from_this_link(local.is_ipv4()))?;
-        let named =
-            |error: io::Error| io::Error::new(error.kind(), format!("UDP {local}: {error}"));
-        socket.bind(&local.into()).map_err(named)?;
-        let (socket, packets) =
-            (UdpSocket::from_std(socket.into())?, broadcast::Sender::new(QUEUE_CAPACITY));
-        let received_packets = packets.clone();
-        let task = tokio::spawn(async move {
-            let mut buffer = [0; 256];
-            loop {
-                match socket.recv_from(&mut buffer).await {
-                    Ok((length, from)) => drop(
-                        Packet::decode(&buffer[..length])
-                            .map(|it| received_packets.send((from.ip(), it))),
-                    ),
-                    Err(_) => sleep(RETRY).await,
-                }
-            }
-        });
+        socket
+            .bind(&local.into())
+            .map_err(|error| io::Error::new(error.kind(), format!("UDP {local}: {error}")))?;
+        let socket = UdpSocket::from_std(socket.into())?;
+
+        let packets = broadcast::Sender::new(QUEUE_CAPACITY);
+        let task = tokio::spawn(receive(socket, packets.clone()));
         Ok(Self { packets, task })
+    }
+}
+
+async fn receive(socket: UdpSocket, packets: broadcast::Sender<(IpAddr, Packet)>) {
+    let mut buffer = [0; 256];
+    loop {
+        let Ok((length, from)) = socket.recv_from(&mut buffer).await else {
+            sleep(RETRY).await;
+            continue;
+        };
+        if let Some(packet) = Packet::decode(&buffer[..length]) {
+            let _ = packets.send((from.ip(), packet));
+        }
     }
 }
 
@@ -206,14 +215,16 @@ fn from_this_link(v4: bool) -> [SockFilter; 4] {
 }
 
 /// Opens a session's sending socket on the first free port in `SOURCE_PORTS`.
-fn sender(mut local: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    let socket = datagrams(local)?;
+fn open_sender(mut local: SocketAddr) -> io::Result<std::net::UdpSocket> {
+    let socket = udp_socket(local)?;
     set_ttl(&SockRef::from(&socket), local.ip(), TTL)?;
+
     if local.is_ipv4() {
         socket.set_tos_v4(NETWORK_CONTROL)?;
     } else {
         socket.set_tclass_v6(NETWORK_CONTROL)?;
     }
+
     for port in SOURCE_PORTS {
         local.set_port(port);
         match socket.bind(&local.into()) {
@@ -224,7 +235,7 @@ fn sender(mut local: SocketAddr) -> io::Result<std::net::UdpSocket> {
     Err(io::ErrorKind::AddrInUse.into())
 }
 
-fn datagrams(local: SocketAddr) -> io::Result<Socket> {
+fn udp_socket(local: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(local), Type::DGRAM, None)?;
     socket.set_nonblocking(true)?;
     Ok(socket)

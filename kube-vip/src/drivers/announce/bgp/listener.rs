@@ -36,25 +36,29 @@ impl Listeners {
     /// Listens for exactly these routers. Open connections stay.
     pub(super) fn serve(&mut self, routers: Vec<Passive>) {
         let mut ports: BTreeMap<(u16, bool), Vec<Passive>> = BTreeMap::new();
-        for it in routers {
-            ports.entry((it.peering.router.port, it.address.is_ipv4())).or_default().push(it);
+        for router in routers {
+            let listener = (router.peering.router.port, router.address.is_ipv4());
+            ports.entry(listener).or_default().push(router);
         }
         self.0 = ports.into_values().map(run).collect();
     }
 }
 
 async fn run(routers: Vec<Passive>) {
-    let peerings: Vec<_> = routers.iter().map(|it| (it.address, &it.peering)).collect();
+    let peerings: Vec<_> = routers.iter().map(|router| (router.address, &router.peering)).collect();
     let mut is_first = true;
+
     loop {
         let error = match socket::listen(&peerings) {
             Ok(listener) => accept(&listener, &routers).await,
             Err(error) => error,
         };
-        if std::mem::take(&mut is_first) {
+        if is_first {
+            is_first = false;
             sleep(FIRST_RETRY).await;
             continue;
         }
+
         let hint = match error.kind() {
             io::ErrorKind::PermissionDenied => {
                 "; grant NET_BIND_SERVICE, or use a port of 1024 or above"
@@ -76,7 +80,8 @@ async fn accept(listener: &TcpListener, routers: &[Passive]) -> io::Error {
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
             Err(error) => return error,
         };
-        if let Some(router) = routers.iter().find(|it| it.address == from.ip())
+
+        if let Some(router) = routers.iter().find(|router| router.address == from.ip())
             && socket::tune(&SockRef::from(&stream), &router.peering, from.ip()).is_ok()
         {
             let _ = router.arrivals.try_send(Ok(stream));

@@ -41,6 +41,7 @@ impl Tracker {
         if is_current && self.misses.is_none_or(|misses| misses == 0) {
             return;
         }
+
         self.events = None;
         let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
         let events = Events::open(&groups, EVENT_BUFFER).ok();
@@ -59,12 +60,13 @@ impl Tracker {
     }
 
     pub(super) fn next_hops(&self, router: &Router) -> NextHops {
-        let (v4, v6) = (router.next_hop4, router.next_hop6);
+        let Router { next_hop4: v4, next_hop6: v6, .. } = *router;
         let (found4, found6) = match self.other {
             Some(IpAddr::V4(other)) => (Some(other), None),
             Some(IpAddr::V6(other)) => (None, Some(other)),
             None => (None, None),
         };
+
         match self.local {
             IpAddr::V4(own) => NextHops { v4: Some(own), v6: v6.or(found6), link_local: None },
             // On an unnumbered link the router has no subnet in which to resolve any other next hop.
@@ -81,6 +83,7 @@ impl Tracker {
             return;
         };
         self.misses = Some(0);
+
         // VIPs are deprecated addresses, also those of Go kube-vip.
         let unfit = AddressHeaderFlags::Deprecated
             | AddressHeaderFlags::Tentative
@@ -91,6 +94,7 @@ impl Tracker {
                 && address.is_ipv4() != self.local.is_ipv4()
                 && (!header.flags.intersects(unfit) || Some(*address) == self.other)
         });
+
         // A new next hop makes the router rehash connections, so the current one wins a tie.
         let best = candidates.min_by_key(|(header, address)| {
             (header.flags.intersects(unfit), Some(*address) != self.other)
@@ -102,13 +106,16 @@ impl Tracker {
 async fn addresses() -> Result<Vec<(AddressHeader, IpAddr)>, NetlinkError> {
     let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let answers = Requests::open()?.dump("list the addresses", query).await?;
-    let address = |answer| match answer {
-        RouteNetlinkMessage::NewAddress(message) => {
-            local_address(&message).map(|address| (message.header, address))
+
+    let mut addresses = Vec::new();
+    for answer in answers {
+        if let RouteNetlinkMessage::NewAddress(message) = answer
+            && let Some(address) = local_address(&message)
+        {
+            addresses.push((message.header, address));
         }
-        _ => None,
-    };
-    Ok(answers.into_iter().filter_map(address).collect())
+    }
+    Ok(addresses)
 }
 
 #[cfg(test)]

@@ -48,6 +48,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for the router to read the final messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The error code of a Cease NOTIFICATION (RFC 4271 §4.5).
+const CEASE: u8 = 6;
+
 /// State shared by all router tasks.
 pub(super) struct Shared {
     pub(super) is_stalled: Box<dyn Fn() -> bool + Send + Sync>,
@@ -71,12 +74,12 @@ impl DesiredRoutes {
         self.drained_at.get_or_insert_with(Instant::now);
     }
 
-    fn of(&self, router: &Router) -> Option<RouterRoutes> {
+    fn for_router(&self, router: &Router) -> Option<RouterRoutes> {
         let all = self.routes.as_ref()?;
         Some(RouterRoutes {
             routes: routes_for(router, all, &self.rules),
             aggregates: Arc::new(aggregates_for(router, all, &self.reaches)),
-            withdrawal: self.drained_at.map(|at| at + DRAIN_DELAY),
+            withdrawal: self.drained_at.map(|time| time + DRAIN_DELAY),
         })
     }
 }
@@ -171,8 +174,9 @@ impl Handle {
             announced: 0,
             obstacles: Vec::new(),
         });
-        let ((shutdown_reason, stop_request), (arrivals, arrived)) =
-            (watch::channel(None), mpsc::channel(1));
+
+        let (shutdown_reason, stop_request) = watch::channel(None);
+        let (arrivals, arrived) = mpsc::channel(1);
         let updates = watch::Sender::new(peering.clone());
         let task = Task {
             peering: peering.clone(),
@@ -187,6 +191,7 @@ impl Handle {
             last_end: None,
             hold_down: Duration::ZERO,
         };
+
         Self {
             peering,
             updates,
@@ -211,8 +216,11 @@ impl Handle {
     pub(super) fn passive(&self) -> Option<Passive> {
         let Peering { router, .. } = &self.peering;
         let RouterAddress::Numbered(address) = router.address else { return None };
-        let (peering, arrivals) = (self.peering.clone(), self.arrivals.clone());
-        router.passive.then_some(Passive { address, peering, arrivals })
+        router.passive.then(|| Passive {
+            address,
+            peering: self.peering.clone(),
+            arrivals: self.arrivals.clone(),
+        })
     }
 
     pub(super) async fn stop(self, shutdown_reason: ShutdownReason) {
@@ -252,12 +260,10 @@ type ShutdownReceiver = watch::Receiver<Option<ShutdownReason>>;
 
 /// Waits for a stop request. Dropping the announcer counts as a restart: like a crash, it sends no NOTIFICATION.
 async fn stop_requested(stop_request: &mut ShutdownReceiver) -> ShutdownReason {
-    stop_request
-        .wait_for(Option::is_some)
-        .await
-        .ok()
-        .and_then(|it| *it)
-        .unwrap_or(ShutdownReason::Restart)
+    match stop_request.wait_for(Option::is_some).await.as_deref() {
+        Ok(Some(reason)) => *reason,
+        Ok(None) | Err(_) => ShutdownReason::Restart,
+    }
 }
 
 impl Task {
@@ -272,6 +278,7 @@ impl Task {
             let _ = predecessor.await;
             pause = 2 * MIN_BACKOFF;
         }
+
         loop {
             let connected = tokio::select! {
                 connected = self.connect(pause) => connected,
@@ -281,8 +288,9 @@ impl Task {
                 Ok(stream) => self.run_session(stream, &mut stop_request).await,
                 Err(error) => Outcome::Broken(error),
             };
+
             let SessionReport { state, since, .. } = *self.reports.borrow();
-            let Some(error) = self.explain(outcome, state) else { break };
+            let Some(error) = self.record_outcome(outcome, state) else { break };
             let was_stable = state == State::Established && since.elapsed() >= STABLE_UPTIME;
             pause = if was_stable {
                 Duration::ZERO
@@ -291,21 +299,26 @@ impl Task {
             };
             self.fail(error);
         }
+
         if let Some(monitor) = self.monitor {
             monitor.stop().await;
         }
     }
 
-    /// The error message for a connection that ended in `state`; `None` if this host stopped the session.
-    fn explain(&mut self, outcome: Outcome, state: State) -> Option<String> {
+    /// Remembers how a connection has ended in `state`, and returns the error message; `None` if this host stopped the
+    /// session.
+    fn record_outcome(&mut self, outcome: Outcome, state: State) -> Option<String> {
         // Anything but a deliberate Cease may mean that this host was cut off.
-        let is_decided = matches!(
-            outcome,
-            Outcome::Ended(End::Received(Notification(6, code))) if Notification(6, code) != Notification::BFD_DOWN
-        );
-        if state == State::Established && !is_decided {
+        let is_deliberate = match outcome {
+            Outcome::Ended(End::Received(cease @ Notification(CEASE, _))) => {
+                cease != Notification::BFD_DOWN
+            }
+            _ => false,
+        };
+        if state == State::Established && !is_deliberate {
             self.hold_down = HOLD_DOWN;
         }
+
         Some(match (outcome, state) {
             (Outcome::Stopped(_), _) => return None,
             (Outcome::Ended(end), _) => self.last_end.insert(end).to_string(),
@@ -325,12 +338,10 @@ impl Task {
     async fn connect(&mut self, pause: Duration) -> Result<TcpStream, String> {
         if self.peering.router.passive {
             self.enter(State::Active);
-            return self
-                .arrived
-                .recv()
-                .await
-                .unwrap_or_else(|| Err("the BGP listener has stopped".to_owned()));
+            let arrival = self.arrived.recv().await;
+            return arrival.unwrap_or_else(|| Err("the BGP listener has stopped".to_owned()));
         }
+
         sleep(pause).await;
         self.enter(State::Connect);
         let port = self.peering.router.port;
@@ -338,7 +349,11 @@ impl Task {
             RouterAddress::Numbered(address) => SocketAddr::new(*address, port),
             RouterAddress::Unnumbered(interface) => unnumbered::find(interface, port).await?,
         };
-        self.reports.send_modify(|report| report.address.0 = Some(remote.ip()));
+
+        self.reports.send_modify(|report| {
+            let (address, _port) = &mut report.address;
+            *address = Some(remote.ip());
+        });
         socket::dial(&self.peering, remote).await
     }
 
@@ -348,18 +363,21 @@ impl Task {
         mut stream: TcpStream,
         stop_request: &mut ShutdownReceiver,
     ) -> Outcome {
-        let (local, remote) = match stream.local_addr().and_then(|it| Ok((it, stream.peer_addr()?)))
-        {
+        let ends = stream.local_addr().and_then(|local| Ok((local, stream.peer_addr()?)));
+        let (local, remote) = match ends {
             Ok(ends) => ends,
             Err(error) => return Outcome::from_io_error(&error),
         };
+
         self.peering = self.updates.borrow_and_update().clone();
         let mut session =
             Session::new(self.settings(local), NextHops::default(), Instant::now().into_std());
+
         let outcome = tokio::select! {
             outcome = self.exchange(&mut session, &mut stream, (local, remote)) => outcome,
             shutdown_reason = stop_requested(stop_request) => Outcome::Stopped(shutdown_reason),
         };
+
         match outcome {
             Outcome::Stopped(ShutdownReason::Shutdown) => {
                 session.offer(Offer::default());
@@ -371,13 +389,14 @@ impl Task {
             }
             _ => {}
         }
+
         // Closing with unread input would send a reset, which may overtake the NOTIFICATION.
-        let part = async {
+        let close = async {
             stream.write_all(session.output()).await?;
             stream.shutdown().await?;
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
         };
-        let _ = timeout(CLOSE_TIMEOUT, part).await;
+        let _ = timeout(CLOSE_TIMEOUT, close).await;
         outcome
     }
 
@@ -389,40 +408,52 @@ impl Task {
         (local, remote): (SocketAddr, SocketAddr),
     ) -> Outcome {
         let (mut reader, mut writer) = stream.split();
-        let (mut buffer, mut next_check) = (vec![0; 16 << 10], Instant::now());
-        let (mut failures, mut needs_publish) = (None, true);
+        let mut buffer = vec![0; 16 << 10];
+        let mut next_check = Instant::now();
+        let mut bfd_failures = None;
+        let mut needs_publish = true;
         let mut addresses = Tracker::new(local.ip());
-        let mut routes = self.desired_routes.borrow_and_update().of(&self.peering.router);
+        let mut routes = self.desired_routes.borrow_and_update().for_router(&self.peering.router);
         let mut bfd_deadline = Some(Instant::now() + BFD_WAIT);
+
         loop {
             let now = Instant::now();
             if next_check <= now {
-                (next_check, needs_publish) = (now + CHECK_INTERVAL, true);
+                next_check = now + CHECK_INTERVAL;
+                needs_publish = true;
                 self.watch_path(local, remote);
                 addresses.refresh().await;
                 if addresses.is_local_removed() {
                     return Outcome::Broken(format!("local address {} was removed", local.ip()));
                 }
             }
+
             session.set_next_hops(addresses.next_hops(&self.peering.router));
             let is_stalled = (self.shared.is_stalled)();
             bfd_deadline = bfd_deadline.filter(|deadline| now < *deadline && self.lacks_bfd());
-            let changes_at =
-                bfd_deadline.or_else(|| routes.as_ref()?.offer(session, is_stalled, now));
-            let counted = self.monitor.as_ref().map(|monitor| monitor.health().failures);
-            if std::mem::replace(&mut failures, counted).is_some_and(|it| Some(it) < counted) {
+            let changes_at = match (bfd_deadline, &routes) {
+                (Some(deadline), _) => Some(deadline),
+                (None, Some(routes)) => routes.offer(session, is_stalled, now),
+                (None, None) => None,
+            };
+
+            let earlier_failures = bfd_failures;
+            bfd_failures = self.monitor.as_ref().map(|monitor| monitor.health().failures);
+            if earlier_failures.is_some() && earlier_failures < bfd_failures {
                 session.close(Notification::BFD_DOWN);
                 return Outcome::Broken("BFD detected a path failure".to_owned());
             }
+
             session.tick(now.into_std());
             if let Some(end) = session.end() {
                 return Outcome::Ended(end.clone());
             }
-            if std::mem::replace(&mut needs_publish, true)
-                || session.state() != self.reports.borrow().state
-            {
+
+            if needs_publish || session.state() != self.reports.borrow().state {
                 self.publish(session);
             }
+            needs_publish = true;
+
             let deadlines = [session.deadline().map(Instant::from_std), changes_at];
             let wake = deadlines.into_iter().flatten().fold(next_check, Instant::min);
             tokio::select! {
@@ -440,7 +471,7 @@ impl Task {
                     Err(error) => return Outcome::from_io_error(&error),
                 },
                 Ok(()) = self.desired_routes.changed() => {
-                    routes = self.desired_routes.borrow_and_update().of(&self.peering.router);
+                    routes = self.desired_routes.borrow_and_update().for_router(&self.peering.router);
                 }
                 Ok(()) = self.updates.changed() => {
                     self.peering = self.updates.borrow_and_update().clone();
@@ -482,12 +513,16 @@ impl Task {
         if self.monitor.as_ref().is_some_and(|monitor| monitor.is_between(local, remote)) {
             return;
         }
+
         let started = self.shared.bfd.monitor(local, remote, timers);
         let error = started.as_ref().err().map(|error| format!("failed to start BFD: {error}"));
-        if let Some(error) = error.as_ref().filter(|_| error != self.bfd_error) {
+        if error != self.bfd_error
+            && let Some(error) = &error
+        {
             warn!(router = %self.peering.router.address, "{error}");
         }
-        (self.monitor, self.bfd_error) = (started.ok(), error);
+        self.monitor = started.ok();
+        self.bfd_error = error;
     }
 
     fn publish(&mut self, session: &Session) {
@@ -495,9 +530,11 @@ impl Task {
             && self.reports.borrow().state != State::Established
         {
             info!(router = %self.peering.router.address, "BGP session established");
-            (self.has_been_established, self.hold_down, self.last_end) =
-                (true, Duration::ZERO, None);
+            self.has_been_established = true;
+            self.hold_down = Duration::ZERO;
+            self.last_end = None;
         }
+
         self.enter(session.state());
         self.reports.send_modify(|report| {
             report.remote_as = session.remote_as().or(report.remote_as);
@@ -508,14 +545,17 @@ impl Task {
     }
 
     fn fail(&self, error: String) {
-        let is_known = |it: &SessionReport| {
-            it.state != State::Established && it.error.as_ref() == Some(&error)
+        let is_known = |report: &SessionReport| {
+            report.state != State::Established && report.error.as_ref() == Some(&error)
         };
         if !is_known(&self.reports.borrow()) {
             warn!(router = %self.peering.router.address, %error, "no BGP session");
         }
+
         self.reports.send_modify(|report| {
-            (report.error, report.announced, report.obstacles) = (Some(error), 0, Vec::new());
+            report.error = Some(error);
+            report.announced = 0;
+            report.obstacles = Vec::new();
         });
         self.enter(State::Idle);
     }
@@ -526,7 +566,9 @@ impl Task {
                 report.since = Instant::now();
             }
             report.state = state;
-            report.bfd = self.monitor.as_ref().map(|it| it.health().state).or(report.bfd);
+            if let Some(monitor) = &self.monitor {
+                report.bfd = Some(monitor.health().state);
+            }
         });
     }
 }

@@ -20,8 +20,8 @@ pub(super) const NETWORK_CONTROL: u32 = 0xc0;
 /// Connects to a router. The error message includes likely causes.
 pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStream, String> {
     let socket = prepare(peering, remote).map_err(|error| error.to_string())?;
-    match timeout(CONNECT_TIMEOUT, TcpSocket::from_std_stream(socket.into()).connect(remote)).await
-    {
+    let connecting = TcpSocket::from_std_stream(socket.into()).connect(remote);
+    match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(format!("cannot connect to {remote}: {error}")),
         // The kernel drops a segment with a wrong, missing or unexpected signature silently (RFC 2385 §2).
@@ -54,9 +54,11 @@ fn prepare(peering: &Peering, remote: SocketAddr) -> io::Result<Socket> {
 /// Opens a listener for routers that share an address family, port and source address.
 pub(super) fn listen(peerings: &[(IpAddr, &Peering)]) -> io::Result<TcpListener> {
     const BACKLOG: i32 = 16;
+
     let (first, peering) = peerings.first().ok_or(io::ErrorKind::InvalidInput)?;
     let socket = open(*first)?;
     socket.set_reuse_address(true)?;
+
     // The SYN-ACK must reach every router and pass a TTL check (RFC 5082). The per-router TTL is set after accept.
     set_ttl(&SockRef::from(&socket), *first, u8::MAX)?;
     for (address, peering) in peerings {
@@ -64,6 +66,7 @@ pub(super) fn listen(peerings: &[(IpAddr, &Peering)]) -> io::Result<TcpListener>
             sign_with_md5(&socket, SocketAddr::new(*address, 0), password.bytes())?;
         }
     }
+
     bind(&socket, peering, *first, peering.router.port)?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
@@ -76,7 +79,9 @@ pub(super) fn tune(
     remote: IpAddr,
 ) -> io::Result<()> {
     let is_internal = router.remote_as == Some(speaker.local_as);
-    set_ttl(socket, remote, router.ttl.unwrap_or(if is_internal { u8::MAX } else { 1 }))?;
+    let default_ttl = if is_internal { u8::MAX } else { 1 };
+    set_ttl(socket, remote, router.ttl.unwrap_or(default_ttl))?;
+
     socket.set_tcp_nodelay(true)?;
     if remote.is_ipv4() {
         socket.set_tos_v4(NETWORK_CONTROL)
@@ -108,17 +113,21 @@ fn bind(
     remote: IpAddr,
     port: u16,
 ) -> io::Result<()> {
-    let explain = |what: String| {
-        move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"))
-    };
     if let Some(name) = &speaker.source_interface {
         socket
             .bind_device(Some(name.as_bytes()))
-            .map_err(explain(format!("bgp_sourceif {name}")))?;
+            .map_err(|error| with_context(&error, &format!("bgp_sourceif {name}")))?;
     }
+
     let any =
         if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let source = speaker.source_address.filter(|it| it.is_ipv4() == remote.is_ipv4());
+    let source = speaker.source_address.filter(|address| address.is_ipv4() == remote.is_ipv4());
     let local = SocketAddr::new(source.unwrap_or(any), port);
-    socket.bind(&local.into()).map_err(explain(format!("cannot bind to {local}")))
+    socket
+        .bind(&local.into())
+        .map_err(|error| with_context(&error, &format!("cannot bind to {local}")))
+}
+
+fn with_context(error: &io::Error, context: &str) -> io::Error {
+    io::Error::new(error.kind(), format!("{context}: {error}"))
 }

@@ -39,6 +39,7 @@ pub(super) async fn find(interface: &str, port: u16) -> Result<SocketAddr, Strin
 
 async fn solicit(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
     let index = if_nametoindex(interface)?;
+
     // The kernel fills the checksum in (RFC 3542 §3.1).
     let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
     socket.bind_device(Some(interface.as_bytes()))?;
@@ -46,6 +47,7 @@ async fn solicit(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
     socket.set_multicast_loop_v6(false)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket.into())?;
+
     // FRR accepts a session only after a router advertisement; a lifetime of 0 keeps this host from becoming a
     // default router. Routers that send no advertisements still answer a ping.
     let messages = [
@@ -58,6 +60,7 @@ async fn solicit(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
         message[0] = kind;
         socket.send_to(&message, SocketAddrV6::new(group, 0, 0, index)).await?;
     }
+
     loop {
         let mut kind = [0];
         if let (1, SocketAddr::V6(from)) = socket.recv_from(&mut kind).await?

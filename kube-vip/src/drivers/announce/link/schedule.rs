@@ -97,15 +97,21 @@ impl Schedule {
         }
         self.failures = 0;
         self.is_defence = false;
+
         if self.round >= BURST.len() {
             self.round += 1;
             return now + cadence.period();
         }
-        let (last, earliest) = (BURST.len() - 1, now + cadence.burst_gap());
+
+        let last = BURST.len() - 1;
+        let earliest = now + cadence.burst_gap();
         let due = |round: usize| self.started + BURST[round];
+        let mut next = (self.round + 1..=last).find(|round| due(*round) > earliest);
         // An address that must wait for its turn is repeated at least once.
-        let repeat = (self.round < last && cadence.turns > 1).then_some(last);
-        let next = (self.round + 1..=last).find(|round| due(*round) > earliest).or(repeat);
+        if next.is_none() && self.round < last && cadence.turns > 1 {
+            next = Some(last);
+        }
+
         self.round = next.unwrap_or(BURST.len());
         match next {
             Some(round) => due(round).max(earliest),

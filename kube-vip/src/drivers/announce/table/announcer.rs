@@ -52,8 +52,9 @@ impl TableAnnouncer {
     pub fn new(table: RoutingTable, run_dir: &Path, instance: &str) -> Result<Self, NetlinkError> {
         use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Route, Link};
         let events = Events::open(&[Ipv4Route, Ipv6Route, Link, Ipv4Ifaddr], EVENT_BUFFER)?;
-        let ((desired, updates), (error_sender, error)) =
-            (watch::channel(Routing::default()), watch::channel(None));
+        let (desired, updates) = watch::channel(Routing::default());
+        let (error_sender, error) = watch::channel(None);
+
         let ledger = Ledger::open(run_dir, instance);
         let writer = Writer {
             inherited: ledger.keys().clone(),
@@ -62,6 +63,7 @@ impl TableAnnouncer {
             table,
             realm: 1,
         };
+
         Ok(Self {
             desired: Some(desired),
             trouble: error,
@@ -72,7 +74,9 @@ impl TableAnnouncer {
 
 impl Announcer for TableAnnouncer {
     fn apply(&mut self, desired: &Announcements) {
-        if let Some((sender, new)) = self.desired.as_ref().zip(desired.routing.as_ref()) {
+        if let Some(sender) = &self.desired
+            && let Some(new) = &desired.routing
+        {
             sender.send_if_modified(|old| std::mem::replace(old, new.clone()) != *new);
         }
     }
@@ -102,20 +106,23 @@ impl Announcer for TableAnnouncer {
 /// Removes the routes that a killed agent left behind, and returns a description of each.
 pub async fn remove_left(run_dir: &Path, instance: &str) -> Result<Vec<String>, NetlinkError> {
     let removed = clear(&mut Ledger::open(run_dir, instance)).await?;
-    Ok(removed.iter().map(|it| format!("route to {} in table {}", it.address, it.table)).collect())
+    Ok(removed
+        .iter()
+        .map(|key| format!("route to {} in table {}", key.address, key.table))
+        .collect())
 }
 
 async fn clear(ledger: &mut Ledger) -> Result<Vec<Key>, NetlinkError> {
     let mut removed = Vec::new();
     if !ledger.keys().is_empty() {
         let requests = Requests::open()?;
-        for route in
-            routes::list(&requests).await?.iter().filter(|it| ledger.keys().contains(&it.key))
-        {
+        let routes = routes::list(&requests).await?;
+        for route in routes.iter().filter(|route| ledger.keys().contains(&route.key)) {
             route.remove(&requests).await?;
             removed.push(route.key);
         }
     }
+
     ledger.set(BTreeSet::new());
     Ok(removed)
 }
@@ -131,37 +138,25 @@ struct Writer {
     realm: u16,
 }
 
+/// How the kernel's routes differ from the wanted ones.
+struct Difference {
+    missing: Vec<Route>,
+    stale: Vec<Route>,
+    /// A message for each wanted route whose place another protocol has taken.
+    conflicts: Vec<String>,
+}
+
 impl Writer {
     async fn run(
         mut self,
         mut desired: watch::Receiver<Routing>,
         mut events: Events,
-        problem: watch::Sender<Option<String>>,
+        trouble: watch::Sender<Option<String>>,
     ) {
-        if desired.wait_for(|it| it.converged || it.drained).await.is_ok() {
-            let grace_ends = Instant::now() + GRACE;
-            let mut reassert_at = self.table.reassert.map(|period| Instant::now() + period);
-            loop {
-                let (now, wanted) = (Instant::now(), self.wanted(&desired.borrow_and_update()));
-                let reasserts = reassert_at.is_some_and(|at| at <= now);
-                if reasserts {
-                    (reassert_at, self.realm) =
-                        (self.table.reassert.map(|it| now + it), 3 - self.realm);
-                }
-                let error = self.write(&wanted, now >= grace_ends, reasserts).await.err();
-                if let Some(error) = error.as_ref().filter(|_| error != *problem.borrow()) {
-                    warn!(%error, "failed to update the routing table");
-                }
-                let resync = now + if error.is_some() { RETRY } else { RESYNC };
-                problem.send_replace(error);
-                let due = [reassert_at, Some(grace_ends).filter(|at| now < *at)];
-                tokio::select! {
-                    changed = desired.changed() => if changed.is_err() { break },
-                    () = route_changed(&mut events, &wanted) => sleep_until(now + MIN_INTERVAL).await,
-                    () = sleep_until(due.into_iter().flatten().fold(resync, Instant::min)) => {}
-                }
-            }
+        if desired.wait_for(|routing| routing.converged || routing.drained).await.is_ok() {
+            self.follow(&mut desired, &mut events, &trouble).await;
         }
+
         match clear(&mut self.ledger).await {
             Ok(removed) if removed.is_empty() => {}
             Ok(_) => sleep(WITHDRAWAL_DELAY).await,
@@ -169,12 +164,57 @@ impl Writer {
         }
     }
 
+    /// Keeps the table up to date until the sender of `desired` is dropped.
+    async fn follow(
+        &mut self,
+        desired: &mut watch::Receiver<Routing>,
+        events: &mut Events,
+        trouble: &watch::Sender<Option<String>>,
+    ) {
+        let grace_ends = Instant::now() + GRACE;
+        let mut reassert_at = self.table.reassert.map(|period| Instant::now() + period);
+
+        loop {
+            let now = Instant::now();
+            let wanted = self.wanted(&desired.borrow_and_update());
+            let reasserts = reassert_at.is_some_and(|time| time <= now);
+            if reasserts {
+                reassert_at = self.table.reassert.map(|period| now + period);
+                self.realm = 3 - self.realm;
+            }
+
+            let is_grace_over = now >= grace_ends;
+            let error = self.write(&wanted, is_grace_over, reasserts).await.err();
+            if error != *trouble.borrow()
+                && let Some(error) = &error
+            {
+                warn!(%error, "failed to update the routing table");
+            }
+            let resync = now + if error.is_some() { RETRY } else { RESYNC };
+            trouble.send_replace(error);
+
+            let deadlines = [reassert_at, (!is_grace_over).then_some(grace_ends)];
+            let wake = deadlines.into_iter().flatten().fold(resync, Instant::min);
+            tokio::select! {
+                changed = desired.changed() => if changed.is_err() { break },
+                () = route_changed(events, &wanted) => sleep_until(now + MIN_INTERVAL).await,
+                () = sleep_until(wake) => {}
+            }
+        }
+    }
+
     fn wanted(&self, routing: &Routing) -> BTreeMap<Key, Route> {
+        let mut routes = BTreeMap::new();
+        if !routing.converged || routing.drained {
+            return routes;
+        }
+
         let RoutingTable { id: table, protocol, kind, .. } = self.table;
-        let routes = routing.table_routes.iter().filter(|_| routing.converged && !routing.drained);
-        let route =
-            |&(address, interface)| Route::new(Key { table, address, protocol }, kind, interface);
-        routes.map(route).map(|route| (route.key, route)).collect()
+        for &(address, interface) in routing.table_routes.iter() {
+            let key = Key { table, address, protocol };
+            routes.insert(key, Route::new(key, kind, interface));
+        }
+        routes
     }
 
     /// Adds missing routes, then removes stale ones. Continues after errors and returns the first.
@@ -186,36 +226,25 @@ impl Writer {
     ) -> Result<(), String> {
         let requests = Requests::open().map_err(|error| error.to_string())?;
         let present = routes::list(&requests).await.map_err(|error| error.to_string())?;
+
         self.inherited.retain(|key| !sweeps && !wanted.contains_key(key));
         let cleans = sweeps && std::mem::take(&mut self.cleans);
-        let (mut missing, mut stale, mut errors) = (wanted.clone(), Vec::new(), Vec::new());
-        for route in present {
-            let Key { table, address, protocol } = route.key;
-            let ours = Key { protocol: self.table.protocol, ..route.key };
-            if wanted.get(&route.key) == Some(&route) && !reasserts {
-                missing.remove(&route.key);
-            } else if ![ours.protocol, BOOT].contains(&protocol) && missing.remove(&ours).is_some()
-            {
-                errors.push(format!(
-                    "table {table} has a route to {address} of protocol {protocol}; not \
-                     replacing it"
-                ));
-            }
-            let is_ours = self.ledger.keys().contains(&route.key)
-                || cleans && (table, protocol) == (self.table.id, ours.protocol);
-            if is_ours && !wanted.contains_key(&route.key) && !self.inherited.contains(&route.key) {
-                stale.push(route);
-            }
-        }
+        let Difference { missing, stale, conflicts: mut errors } =
+            self.compare(present, wanted, cleans, reasserts);
+
         let mut kept: BTreeSet<Key> = wanted.keys().chain(&self.inherited).copied().collect();
         // Record the routes before adding them, so that a crash cannot leak any.
-        self.ledger.set(kept.iter().copied().chain(stale.iter().map(|it| it.key)).collect());
-        let (missing, realm) =
-            (Vec::from_iter(missing.into_values()), reasserts.then_some(self.realm));
-        for some in missing.chunks(MAX_CONCURRENT_REQUESTS) {
-            let results = join_all(some.iter().map(|route| route.write(&requests, realm))).await;
-            errors.extend(results.into_iter().filter_map(|result| Some(result.err()?.to_string())));
+        let stale_keys = stale.iter().map(|route| route.key);
+        self.ledger.set(kept.iter().copied().chain(stale_keys).collect());
+
+        let realm = reasserts.then_some(self.realm);
+        for chunk in missing.chunks(MAX_CONCURRENT_REQUESTS) {
+            let results = join_all(chunk.iter().map(|route| route.write(&requests, realm))).await;
+            for error in results.into_iter().filter_map(Result::err) {
+                errors.push(error.to_string());
+            }
         }
+
         for route in stale {
             if let Err(error) = route.remove(&requests).await {
                 errors.push(error.to_string());
@@ -223,7 +252,42 @@ impl Writer {
             }
         }
         self.ledger.set(kept);
+
         errors.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    fn compare(
+        &self,
+        present: Vec<Route>,
+        wanted: &BTreeMap<Key, Route>,
+        cleans: bool,
+        reasserts: bool,
+    ) -> Difference {
+        let mut missing = wanted.clone();
+        let mut stale = Vec::new();
+        let mut conflicts = Vec::new();
+
+        for route in present {
+            let Key { table, address, protocol } = route.key;
+            let ours = Key { protocol: self.table.protocol, ..route.key };
+            let is_foreign = protocol != ours.protocol && protocol != BOOT;
+            if wanted.get(&route.key) == Some(&route) && !reasserts {
+                missing.remove(&route.key);
+            } else if is_foreign && missing.remove(&ours).is_some() {
+                conflicts.push(format!(
+                    "table {table} has a route to {address} of protocol {protocol}; not \
+                     replacing it"
+                ));
+            }
+
+            let is_ours = self.ledger.keys().contains(&route.key)
+                || (cleans && table == self.table.id && protocol == ours.protocol);
+            if is_ours && !wanted.contains_key(&route.key) && !self.inherited.contains(&route.key) {
+                stale.push(route);
+            }
+        }
+
+        Difference { missing: missing.into_values().collect(), stale, conflicts }
     }
 }
 
@@ -233,19 +297,20 @@ async fn route_changed(events: &mut Events, wanted: &BTreeMap<Key, Route>) {
     let interfaces: BTreeSet<u32> = wanted.values().filter_map(|route| route.interface).collect();
     while let Some(event) = events.next().await {
         let Event::Message(message) = event else { return };
-        let concerns = match &message {
-            RouteNetlinkMessage::DelRoute(it) => {
-                Route::read(it).is_some_and(|it| wanted.contains_key(&it.key))
+        let is_relevant = match &message {
+            RouteNetlinkMessage::DelRoute(route) => {
+                Route::read(route).is_some_and(|deleted| wanted.contains_key(&deleted.key))
             }
-            RouteNetlinkMessage::NewRoute(it) => Route::read(it)
-                .is_some_and(|new| wanted.get(&new.key).is_some_and(|right| *right != new)),
+            RouteNetlinkMessage::NewRoute(route) => Route::read(route)
+                .is_some_and(|new| wanted.get(&new.key).is_some_and(|expected| *expected != new)),
             RouteNetlinkMessage::NewLink(link) => interfaces.contains(&link.header.index),
             RouteNetlinkMessage::DelAddress(address) => interfaces.contains(&address.header.index),
             _ => false,
         };
-        if concerns {
+        if is_relevant {
             return;
         }
     }
+
     sleep(RETRY).await;
 }

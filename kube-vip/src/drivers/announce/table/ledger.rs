@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use tracing::warn;
@@ -22,12 +22,8 @@ pub(super) struct Ledger {
 impl Ledger {
     pub(super) fn open(run_dir: &Path, instance: &str) -> Self {
         let path = run_dir.join(format!("{instance}.routes"));
-        let key = |line: &str| {
-            let mut words = line.split(' ');
-            let (table, protocol) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-            Some(Key { table, protocol, address: words.next()?.parse().ok()? })
-        };
-        let keys = fs::read_to_string(&path).unwrap_or_default().lines().filter_map(key).collect();
+        let text = fs::read_to_string(&path).unwrap_or_default();
+        let keys = text.lines().filter_map(parse_line).collect();
         Self { path, keys }
     }
 
@@ -40,20 +36,36 @@ impl Ledger {
             return;
         }
         self.keys = keys;
-        let line = |it: &Key| format!("{} {} {}\n", it.table, it.protocol, it.address);
-        let text: String = self.keys.iter().map(line).collect();
-        let written = match text.is_empty() {
-            true => fs::remove_file(&self.path),
-            false => run_dir::open(&self.path).and_then(|mut file| {
-                file.write_all(text.as_bytes())?;
-                file.set_len(text.len() as u64)
-            }),
-        };
-        if let Err(error) = written
-            && !(text.is_empty() && error.kind() == ErrorKind::NotFound)
-        {
+
+        if let Err(error) = self.save() {
             let path = self.path.display();
             warn!(%path, %error, "failed to record routes; they will leak if this agent is killed");
         }
     }
+
+    fn save(&self) -> io::Result<()> {
+        if self.keys.is_empty() {
+            return match fs::remove_file(&self.path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+                result => result,
+            };
+        }
+
+        let text: String = self.keys.iter().map(format_line).collect();
+        let mut file = run_dir::open(&self.path)?;
+        file.write_all(text.as_bytes())?;
+        file.set_len(text.len() as u64)
+    }
+}
+
+fn parse_line(line: &str) -> Option<Key> {
+    let mut words = line.split(' ');
+    let table = words.next()?.parse().ok()?;
+    let protocol = words.next()?.parse().ok()?;
+    let address = words.next()?.parse().ok()?;
+    Some(Key { table, protocol, address })
+}
+
+fn format_line(key: &Key) -> String {
+    format!("{} {} {}\n", key.table, key.protocol, key.address)
 }

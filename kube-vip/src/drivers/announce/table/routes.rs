@@ -38,7 +38,9 @@ impl Route {
     /// Parses a host route; `None` for any other prefix length.
     pub(super) fn read(message: &RouteMessage) -> Option<Self> {
         let header = &message.header;
-        let (mut table, mut address, mut interface) = (header.table.into(), None, 0);
+        let mut table = header.table.into();
+        let mut address = None;
+        let mut interface = 0;
         for attribute in &message.attributes {
             match (attribute, header.destination_prefix_length) {
                 (RouteAttribute::Destination(RouteAddress::Inet(v4)), 32) => {
@@ -52,6 +54,7 @@ impl Route {
                 _ => {}
             }
         }
+
         let key = Key { table, address: address?, protocol: header.protocol.into() };
         Some(Self::new(key, header.kind.into(), interface))
     }
@@ -66,10 +69,12 @@ impl Route {
         if self.kind == u8::from(RouteType::Local) {
             message.header.scope = RouteScope::Host;
         }
-        let realm = realm.filter(|_| self.key.address.is_ipv4());
-        message.attributes.extend(
-            realm.map(|it| RouteAttribute::Realm(RouteRealm { source: 0, destination: it })),
-        );
+        if let Some(destination) = realm
+            && self.key.address.is_ipv4()
+        {
+            message.attributes.push(RouteAttribute::Realm(RouteRealm { source: 0, destination }));
+        }
+
         let action = format!("add a route to {} to table {}", self.key.address, self.key.table);
         requests
             .change(&action, RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE)
@@ -80,6 +85,7 @@ impl Route {
         let mut message = self.message();
         // `NoWhere` matches any scope (`fib_table_delete`, net/ipv4/fib_trie.c).
         message.header.scope = RouteScope::NoWhere;
+
         let action =
             format!("remove the route to {} from table {}", self.key.address, self.key.table);
         match requests.change(&action, RouteNetlinkMessage::DelRoute(message), 0).await {
@@ -90,14 +96,20 @@ impl Route {
 
     fn message(&self) -> RouteMessage {
         let Key { table, address, protocol } = self.key;
-        let mut message = RouteMessage::default();
-        let header = &mut message.header;
-        (header.address_family, header.destination_prefix_length) =
+        let (family, prefix_length) =
             if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
-        (header.protocol, header.kind) = (protocol.into(), self.kind.into());
+
+        let mut message = RouteMessage::default();
+        message.header.address_family = family;
+        message.header.destination_prefix_length = prefix_length;
+        message.header.protocol = protocol.into();
+        message.header.kind = self.kind.into();
+
         message.attributes =
             vec![RouteAttribute::Table(table), RouteAttribute::Destination(address.into())];
-        message.attributes.extend(self.interface.map(RouteAttribute::Oif));
+        if let Some(interface) = self.interface {
+            message.attributes.push(RouteAttribute::Oif(interface));
+        }
         message
     }
 }
@@ -110,10 +122,11 @@ pub(super) async fn list(requests: &Requests) -> Result<Vec<Route>, NetlinkError
         query.header.address_family = family;
         let answers =
             requests.dump("list the routes", RouteNetlinkMessage::GetRoute(query)).await?;
+
         // A kernel without IPv6 answers with the routes of all families.
         all.extend(answers.iter().filter_map(|answer| match answer {
-            RouteNetlinkMessage::NewRoute(it) if it.header.address_family == family => {
-                Route::read(it)
+            RouteNetlinkMessage::NewRoute(route) if route.header.address_family == family => {
+                Route::read(route)
             }
             _ => None,
         }));

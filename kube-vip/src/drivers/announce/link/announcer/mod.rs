@@ -53,7 +53,7 @@ struct State {
 }
 
 struct Running {
-    pace: Schedule,
+    schedule: Schedule,
     due: Instant,
 }
 
@@ -154,24 +154,29 @@ impl State {
     fn apply(&mut self, desired: &CowSet<Announcement>, interval: Duration, now: Instant) {
         let before = std::mem::replace(&mut self.desired, desired.clone());
         let Self { running, queue, send_errors, .. } = self;
+
         for announcement in before.difference(desired) {
             if let Some(entry) = running.remove(announcement) {
                 queue.remove(&(entry.due, announcement.clone()));
             }
         }
-        send_errors.retain(|interface, _| desired.iter().any(|one| one.interface == *interface));
+        send_errors.retain(|interface, _| {
+            desired.iter().any(|announcement| announcement.interface == *interface)
+        });
 
         for announcement in desired.difference(&before) {
             queue.insert((now, announcement.clone()));
-            let pace = Schedule::new(now, running.len() as u32);
-            running.insert(announcement.clone(), Running { pace, due: now });
+            let schedule = Schedule::new(now, running.len() as u32);
+            running.insert(announcement.clone(), Running { schedule, due: now });
         }
 
         if desired.len() > before.len() + BATCH {
             pack(running);
         }
+
         let cadence = Cadence::new(interval.min(MAX_INTERVAL), desired.len());
-        if std::mem::replace(&mut self.cadence, cadence).period() > cadence.period() {
+        let previous = std::mem::replace(&mut self.cadence, cadence);
+        if previous.period() > cadence.period() {
             self.reschedule_for_interval(now);
         }
     }
@@ -180,7 +185,7 @@ impl State {
     fn reschedule_for_interval(&mut self, now: Instant) {
         let latest = now + self.cadence.period();
         for (announcement, entry) in &mut self.running {
-            if entry.pace.settled() && entry.due > latest {
+            if entry.schedule.settled() && entry.due > latest {
                 self.queue.remove(&(entry.due, announcement.clone()));
                 self.queue.insert((latest, announcement.clone()));
                 entry.due = latest;
@@ -195,7 +200,7 @@ impl State {
                 self.queue.remove(&(entry.due, announcement.clone()));
                 self.queue.insert((now, announcement.clone()));
                 entry.due = now;
-                entry.pace.defend();
+                entry.schedule.defend();
             }
         }
     }
@@ -203,7 +208,8 @@ impl State {
     /// Sends up to `BATCH` due announcements and returns when the next one is due.
     fn send_due(&mut self, now: Instant) -> Option<Instant> {
         for _ in 0..BATCH {
-            if self.queue.first()?.0 > now {
+            let (due, _) = self.queue.first()?;
+            if *due > now {
                 break;
             }
             let (_, announcement) = self.queue.pop_first()?;
@@ -216,8 +222,9 @@ impl State {
         let Self { wire, allowed, cadence, running, queue, sent, send_errors, .. } = self;
         let Some(entry) = running.get_mut(&announcement) else { return };
         let Announcement { interface, address, .. } = announcement;
+
         let mut result = Ok(());
-        for frame in entry.pace.select(&frames::announcement(announcement.mac, address)) {
+        for frame in entry.schedule.select(&frames::announcement(announcement.mac, address)) {
             if !allowed(&address) {
                 result = Err(io::Error::other("this host does not currently own the VIP"));
                 break;
@@ -228,12 +235,13 @@ impl State {
                 *sent.entry(address).or_default() += 1;
             }
         }
+
         entry.due = match result {
             Ok(()) => {
                 if send_errors.remove(&interface).is_some() {
                     info!(interface, "announcements resumed");
                 }
-                entry.pace.sent(now, *cadence)
+                entry.schedule.sent(now, *cadence)
             }
             Err(error) => {
                 // With thousands of VIPs the transmit queue fills briefly, which is not worth a warning.
@@ -242,7 +250,7 @@ impl State {
                     warn!(interface, %address, %error, "failed to announce the VIP; retrying");
                     send_errors.insert(interface, error);
                 }
-                entry.pace.failed(now)
+                entry.schedule.failed(now)
             }
         };
         queue.insert((entry.due, announcement));
