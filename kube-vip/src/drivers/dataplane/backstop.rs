@@ -26,19 +26,18 @@ impl Backstop {
     }
 
     pub(super) fn apply(&mut self, desired: &DataPlane, fence: &Fence) {
+        let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
         let spec = FenceSpec {
-            interfaces: desired
-                .uplinks
-                .iter()
-                .map(|(name, uplink)| (name.clone(), uplink.index))
-                .collect(),
+            interfaces: interfaces.collect(),
             vips: fence.granted(),
             lifetime: Some(Duration::from_secs(EXPIRY.into())),
             tunnels: false,
         };
+
         if let Err(error) = self.rules.set_vips(spec)
-            && !std::mem::replace(&mut self.has_warned, true)
+            && !self.has_warned
         {
+            self.has_warned = true;
             warn!(%error, "{WARNING}");
         }
     }

@@ -25,8 +25,7 @@ use super::ebpf::pins::Pins;
 use super::ebpf::preload::PreloadedPrograms;
 use super::ebpf::records::{Records, ReplicationMaps};
 use super::ebpf::snapshot::MapSnapshot;
-use super::ebpf::sync::Options;
-use super::ebpf::sync::{COMPACTION_THRESHOLD, Changes, SyncError};
+use super::ebpf::sync::{COMPACTION_THRESHOLD, Changes, Options, SyncError};
 use super::ebpf::vacated::is_vacated;
 use super::ebpf::{counters, hidden_pins, remedy};
 use super::fence::{Fence, FenceError};
@@ -40,8 +39,7 @@ use crate::config::{Config, Limits, LocalClients, TransportAddr};
 use crate::linux::run_dir;
 use crate::plan::delivery::DeliveryPolicy;
 use crate::plan::{DataPlane, OpenFlows};
-use crate::view::Link;
-use crate::view::View;
+use crate::view::{Link, View};
 
 /// Together with an address's lifetime, this must stay below [`EXPIRY`].
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -136,20 +134,21 @@ impl Driver {
             let fence = kernel.object.maps.fence()?;
             Ok((kernel, fence))
         });
-        match opened {
-            Ok((kernel, fence)) => {
-                if kernel.pins.is_some() {
-                    hidden_pins::write_record(instance);
-                }
-                let (leftover, own_clients) =
-                    (Some(instance.to_owned()), LocalClientRules::of(instance));
-                Ok(Self { kernel: Some(kernel), leftover, fence, own_clients, ..Self::idle() })
-            }
-            Err(error) => {
-                debug!("{}", chain(&error));
-                Err(remedy::explain(&error))
-            }
+        let (kernel, fence) = opened.map_err(|error| {
+            debug!("{}", chain(&error));
+            remedy::explain(&error)
+        })?;
+
+        if kernel.pins.is_some() {
+            hidden_pins::write_record(instance);
         }
+        Ok(Self {
+            kernel: Some(kernel),
+            leftover: Some(instance.to_owned()),
+            fence,
+            own_clients: LocalClientRules::of(instance),
+            ..Self::idle()
+        })
     }
 
     /// Creates a driver that uses nftables, because eBPF is unavailable for `reason`.
@@ -168,7 +167,9 @@ impl Driver {
         if let Some(remedy) = remedy::find() {
             warn!("to enable eBPF, {remedy}");
         }
-        let (fence, own_clients) = (nft.fence(), LocalClientRules::of(instance));
+
+        let fence = nft.fence();
+        let own_clients = LocalClientRules::of(instance);
         Self { unavailable: Some(reason), nft: Some(nft), fence, own_clients, ..Self::idle() }
     }
 
@@ -183,7 +184,10 @@ impl Driver {
         interfaces: BTreeMap<String, u32>,
         vips: impl Iterator<Item = &'v IpAddr>,
     ) -> Result<(), DriverError> {
-        self.nft.as_mut().map_or(Ok(false), |nft| nft.set_vips(interfaces, vips)).map(drop)
+        if let Some(nft) = &mut self.nft {
+            nft.set_vips(interfaces, vips)?;
+        }
+        Ok(())
     }
 
     /// Makes nftables rules expire after the agent's death, once its addresses have.
@@ -196,11 +200,17 @@ impl Driver {
 
     /// Extends the rules' lifetime. Call this before adding or extending an address, so that its fence outlasts it.
     pub(crate) fn refresh_rules(&mut self) {
-        if self.rules_refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
-            self.rules_refreshed = Some(Instant::now());
-            self.own_clients.refresh();
-            self.backstop.iter().for_each(Backstop::refresh);
-            self.nft.iter().for_each(NftDataPlane::refresh);
+        if self.rules_refreshed.is_some_and(|time| time.elapsed() < REFRESH_INTERVAL) {
+            return;
+        }
+
+        self.rules_refreshed = Some(Instant::now());
+        self.own_clients.refresh();
+        if let Some(backstop) = &self.backstop {
+            backstop.refresh();
+        }
+        if let Some(nft) = &self.nft {
+            nft.refresh();
         }
     }
 
@@ -236,9 +246,11 @@ impl Driver {
         if !is_vacated(desired, links) {
             return;
         }
+
         if let Some(kernel) = &mut self.kernel {
             kernel.set_vacated(true);
         }
+
         // Ports on the host's own address are still in use.
         if let Some(nft) = &mut self.nft
             && !desired.vips.values().any(|vip| vip.host_address)
@@ -282,12 +294,8 @@ impl Driver {
         let kernel = self.kernel.as_ref()?;
         let limits = Limits { ipv6: ipv6 || kernel.limits.ipv6, ..kernel.limits.clone() };
         let hook = if self.interfaces.uses_xdp() { Hook::Xdp } else { Hook::Tc };
-        Some(Loading::begin(
-            hook,
-            limits,
-            kernel.pins.as_ref()?,
-            Arc::clone(&kernel.object.maps.flow_tables),
-        ))
+        let flow_tables = &kernel.object.maps.flow_tables;
+        Some(Loading::begin(hook, limits, kernel.pins.as_ref()?, Arc::clone(flow_tables)))
     }
 
     /// Adopts reloaded programs. The next [`apply`](Self::apply) attaches them.
@@ -297,13 +305,17 @@ impl Driver {
             publish_xdp_program(&mut object, std::slice::from_ref(pins.maps()), pins);
             object.pin_programs(&limits, pins.maps());
         }
+
         // Readers keep the map handles and ring buffer mappings that they already have.
         let maps = &mut object.maps;
         maps.flow_tables = Arc::clone(&kernel.object.maps.flow_tables);
         maps.traffic = Arc::clone(&kernel.object.maps.traffic);
         maps.handshakes = Arc::clone(&kernel.object.maps.handshakes);
-        (maps.events, maps.travels, maps.clock) = (None, None, None);
+        maps.events = None;
+        maps.travels = None;
+        maps.clock = None;
         maps.records = [None, None];
+
         kernel.object = *object;
         kernel.limits = limits;
         self.interfaces.renew();
@@ -360,7 +372,9 @@ impl Driver {
     /// A write failed. Earlier writes remain, and the next call retries.
     pub fn apply(&mut self, desired: &DataPlane) -> Result<Changes, DriverError> {
         let result = self.apply_changes(desired);
-        if let Some(kernel) = self.kernel.as_mut().filter(|_| result.is_err()) {
+        if let Some(kernel) = &mut self.kernel
+            && result.is_err()
+        {
             kernel.map_sync.force_resync();
         }
         result
@@ -407,22 +421,27 @@ impl Driver {
             }
             return Ok(Changes::default());
         };
+
         let mut addresses = kernel.map_sync.changed_vips(desired);
         addresses.extend(self.fence.take_withdrawn());
+
         // End lost leases first, so that this host stops answering before anything else changes.
         for (vip, index) in kernel.map_sync.lost_leases(&addresses, desired) {
             self.fence.give_up(&vip, index)?;
         }
+
         let leases = kernel.map_sync.assign_lease_indices(&addresses, desired)?;
         for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
             self.fence.give_up(vip, *index)?;
         }
+
         if let Some(reservation) = &mut self.nat_ports
             && desired.frontends.values().any(|frontend| frontend.from_node)
         {
             reservation.ensure(desired.nat_ports);
         }
         let changes = kernel.update_maps(desired)?;
+
         let context = AttachContext {
             object: &mut kernel.object,
             pins: kernel.pins.as_ref(),
@@ -431,6 +450,7 @@ impl Driver {
         };
         self.interfaces.apply(context, desired)?;
         kernel.map_sync.finish_adoption(&kernel.object.maps, desired)?;
+
         if let Some(instance) = self.leftover.take() {
             if let Err(error) = nftables::remove_leftovers(&instance) {
                 warn!(%error, "failed to remove the nftables rules of a previous agent");
@@ -439,15 +459,19 @@ impl Driver {
                 self.backstop = Backstop::open(&instance, &self.fence);
             }
         }
+
         for (index, vip, grant) in leases {
             if let Some(grant) = grant {
                 self.fence.take_up(&vip, index, grant.epoch)?;
             }
         }
-        self.backstop.iter_mut().for_each(|it| it.apply(desired, &self.fence));
+        if let Some(backstop) = &mut self.backstop {
+            backstop.apply(desired, &self.fence);
+        }
         if changes.vips > COMPACTION_THRESHOLD {
             self.fence.pack();
         }
+
         self.sockets.apply(&mut kernel.object, kernel.pins.as_ref(), &desired.clients);
         let needs_nat =
             self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
@@ -463,15 +487,21 @@ impl Driver {
     /// Queries the kernel, and describes the first uplink with a missing or detached program.
     pub fn trouble(&self) -> Option<String> {
         let Kernel { pins, tag, .. } = self.kernel.as_ref()?;
+
         // A restart would not help a reply device, which may carry no reply at all.
-        self.attachments().filter(|(_, at)| at.role == Role::Uplink).find_map(|(name, at)| {
-            let target = Target { pins: pins.as_ref(), tag: *tag, name, ifindex: at.uplink.index };
-            if let Some(lost) = at.detached_program(&target) {
+        let uplinks = self.attachments().filter(|(_, attachment)| attachment.role == Role::Uplink);
+        for (name, attachment) in uplinks {
+            let ifindex = attachment.uplink.index;
+            let target = Target { pins: pins.as_ref(), tag: *tag, name, ifindex };
+            if let Some(lost) = attachment.detached_program(&target) {
                 return Some(format!("{name}: another process has detached the {lost}"));
             }
-            let reason = || at.reason.as_deref().unwrap_or("programs are missing");
-            (!at.is_whole()).then(|| format!("{name}: {}", reason()))
-        })
+            if !attachment.is_whole() {
+                let reason = attachment.reason.as_deref().unwrap_or("programs are missing");
+                return Some(format!("{name}: {reason}"));
+            }
+        }
+        None
     }
 
     /// Why bridge ports lack their program.
@@ -481,13 +511,17 @@ impl Driver {
 
     /// The mechanism that stops this host from claiming a VIP on `interface` once its lease has expired.
     pub fn strength(&self, interface: &str) -> FenceMechanism {
-        let mut attached = self.attachments().filter(|(name, _)| *name == interface);
-        match &self.nft {
-            Some(nft) if nft.fence_hook().is_some() => FenceMechanism::Rules,
-            Some(_) => FenceMechanism::Lifetime,
-            None if attached.any(|(_, at)| at.egress != Egress::None) => FenceMechanism::Programs,
-            None => FenceMechanism::None,
+        if let Some(nft) = &self.nft {
+            return match nft.fence_hook() {
+                Some(_) => FenceMechanism::Rules,
+                None => FenceMechanism::Lifetime,
+            };
         }
+
+        let has_egress_program = self
+            .attachments()
+            .any(|(name, attachment)| name == interface && attachment.egress != Egress::None);
+        if has_egress_program { FenceMechanism::Programs } else { FenceMechanism::None }
     }
 
     /// Whether the nftables fallback is in use.
@@ -496,15 +530,17 @@ impl Driver {
     }
 
     pub fn balancer(&self) -> Balancer {
-        match &self.nft {
-            Some(nft) => match nft.unbalanced() {
+        if let Some(nft) = &self.nft {
+            return match nft.unbalanced() {
                 None => Balancer::Rules,
                 Some(reason) => Balancer::Nobody(reason.to_owned()),
-            },
-            None if self.attachments().any(|(_, at)| at.ingress != Ingress::None) => {
-                Balancer::Programs
-            }
-            None => Balancer::Nobody("no eBPF program balances here".to_owned()),
+            };
+        }
+
+        if self.attachments().any(|(_, attachment)| attachment.ingress != Ingress::None) {
+            Balancer::Programs
+        } else {
+            Balancer::Nobody("no eBPF program balances here".to_owned())
         }
     }
 
@@ -527,11 +563,9 @@ impl Driver {
 
     /// The packets and bytes received for a frontend.
     pub fn frontend_traffic(&self, port: &TransportAddr) -> Traffic {
-        let count = |kernel: &Kernel| {
-            let id = kernel.map_sync.frontend_id(port)?;
-            Some(counters::frontend(&kernel.object.maps, id))
-        };
-        self.kernel.as_ref().and_then(count).unwrap_or_default()
+        let Some(kernel) = &self.kernel else { return Traffic::default() };
+        let id = kernel.map_sync.frontend_id(port);
+        id.map(|id| counters::frontend(&kernel.object.maps, id)).unwrap_or_default()
     }
 
     /// The used entries and the limit of each table.
@@ -566,15 +600,14 @@ impl Driver {
 
     /// The packets and bytes to and from a backend.
     pub fn backend_traffic(&self, backend: &TransportAddr) -> BackendTraffic {
-        let count = |kernel: &Kernel| {
-            let id = kernel.map_sync.backend_id(backend)?;
-            Some(counters::backend(&kernel.object.maps, id))
-        };
-        self.kernel.as_ref().and_then(count).unwrap_or_default()
+        let Some(kernel) = &self.kernel else { return BackendTraffic::default() };
+        let id = kernel.map_sync.backend_id(backend);
+        id.map(|id| counters::backend(&kernel.object.maps, id)).unwrap_or_default()
     }
 
     pub(crate) fn traffic(&self) -> TrafficReader {
-        self.kernel.as_ref().map(|it| it.map_sync.traffic(&it.object.maps)).unwrap_or_default()
+        let Some(kernel) = &self.kernel else { return TrafficReader::default() };
+        kernel.map_sync.traffic(&kernel.object.maps)
     }
 
     pub(crate) fn handshakes(&self) -> Option<Arc<super::HandshakeCounters>> {
@@ -583,10 +616,8 @@ impl Driver {
 
     /// The non-zero packet counters, by reason.
     pub fn reasons(&self) -> Vec<(Reason, u64)> {
-        self.kernel
-            .as_ref()
-            .map(|kernel| counters::reasons(&kernel.object.maps))
-            .unwrap_or_default()
+        let Some(kernel) = &self.kernel else { return Vec::new() };
+        counters::reasons(&kernel.object.maps)
     }
 
     /// Leaves the kernel as this process's exit would.
@@ -608,15 +639,20 @@ impl Driver {
         if let Err(error) = self.fence.give_up_all() {
             warn!(%error, "failed to end the VIP leases");
         }
+
         if let Some(nft) = &self.nft {
             nft.close();
         }
         self.sockets.detach();
         self.own_clients.close();
-        self.backstop.iter().for_each(Backstop::close);
+        if let Some(backstop) = &self.backstop {
+            backstop.close();
+        }
+
         let pins = self.kernel.as_ref().and_then(|kernel| kernel.pins.as_ref());
         let mut qdiscs = pins.map(Pins::qdiscs).unwrap_or_default();
         qdiscs.extend(self.interfaces.clear());
+
         if let Some(kernel) = &mut self.kernel {
             kernel.map_sync.close_deliveries();
         }

@@ -39,7 +39,7 @@ struct Inner {
     /// The lease indices known to have ended, which need no further map lookup.
     ended: BTreeSet<u32>,
     /// The VIPs whose active grant has been withdrawn.
-    lapsed: BTreeSet<IpAddr>,
+    withdrawn: BTreeSet<IpAddr>,
     /// The WireGuard fence, which receives a copy of each term.
     tunnels: Option<TunnelFence>,
     /// Rules with a copy of each lease, for programs that would vanish with a killed agent.
@@ -94,9 +94,9 @@ pub enum LeaseError {
 }
 
 impl Fence {
-    /// Creates the eBPF fence. `again` is a second descriptor of `leases`.
-    pub fn new(leases: Array<MapData, Lease>, again: OwnedFd) -> Self {
-        Self::with_leases(Leases::Map(leases, again))
+    /// Creates the eBPF fence. `batch_fd` is a second descriptor of `leases`.
+    pub fn new(leases: Array<MapData, Lease>, batch_fd: OwnedFd) -> Self {
+        Self::with_leases(Leases::Map(leases, batch_fd))
     }
 
     /// Creates the nftables fence.
@@ -116,7 +116,7 @@ impl Fence {
                 known: BTreeMap::new(),
                 copy: Vec::new(),
                 ended: BTreeSet::new(),
-                lapsed: BTreeSet::new(),
+                withdrawn: BTreeSet::new(),
                 tunnels: None,
                 backstop: None,
                 last_deadline: u64::MAX,
@@ -144,6 +144,7 @@ impl Fence {
         let mut inner = self.lock();
         let last_deadline = inner.last_deadline;
         let terms = terms.map(|(vip, term)| (vip, term.ending_by(last_deadline)));
+
         let Inner { leases, known, copy, ended, tunnels, backstop, .. } = &mut *inner;
         let map = match leases {
             Leases::Map(_, map) if terms.len() >= BATCH_THRESHOLD && tunnels.is_none() => {
@@ -151,35 +152,55 @@ impl Fence {
             }
             _ => {
                 drop(inner);
-                return terms.map(|(vip, term)| self.offer(&vip, term)).fold(Ok(()), Result::and);
+                return self.offer_each(terms, Ok(()));
             }
         };
+
         if copy.is_empty() {
             *copy = read_all(map).map_err(|error| failed(0, error))?;
         }
-        let (now, mut indices, mut values) = (boot_time(), Vec::new(), Vec::new());
-        let (mut states, mut others) = (known.iter_mut().peekable(), Vec::new());
+
+        let now = boot_time();
+        let mut indices = Vec::new();
+        let mut values = Vec::new();
+        // The terms that were not found while walking `known` in ascending order.
+        let mut others = Vec::new();
+        let mut states = known.iter_mut().peekable();
         for (vip, term) in terms {
-            while states.next_if(|(it, _)| **it < vip).is_some() {}
-            let Some((_, state)) = states.next_if(|(it, _)| **it == vip) else {
+            while states.next_if(|(address, _)| **address < vip).is_some() {}
+            let Some((_, state)) = states.next_if(|(address, _)| **address == vip) else {
                 others.push((vip, term));
                 continue;
             };
+
             state.offered = Some(term);
             let Some((index, _)) = state.active() else { continue };
             let Some(lease) = copy.get_mut(index as usize) else { continue };
             *lease = renewed(*lease, term, now);
             ended.remove(&index);
-            backstop.iter().for_each(|rules| rules.queue(index, *lease));
+            if let Some(rules) = backstop {
+                rules.queue(index, *lease);
+            }
             indices.push(index);
             values.push(*lease);
         }
+
         let written = update_batch(map, "LEASES", &indices, &values).map_err(|error| {
             copy.clear();
             failed(indices.first().copied().unwrap_or_default(), error.source)
         });
         drop(inner);
-        others.into_iter().map(|(vip, term)| self.offer(&vip, term)).fold(written, Result::and)
+
+        self.offer_each(others.into_iter(), written)
+    }
+
+    /// Offers all terms one by one. Returns the first error, beginning with that of `earlier`.
+    fn offer_each(
+        &self,
+        terms: impl Iterator<Item = (IpAddr, Term)>,
+        earlier: Result<(), FenceError>,
+    ) -> Result<(), FenceError> {
+        terms.map(|(vip, term)| self.offer(&vip, term)).fold(earlier, Result::and)
     }
 
     /// Whether [`end_by`](Self::end_by) works. Deadlines in nftables are written later, by another thread.
@@ -204,8 +225,7 @@ impl Fence {
             state.offered = state.offered.map(|term| term.ending_by(deadline));
         }
 
-        let indices: Vec<u32> =
-            inner.known.values().filter_map(|state| Some(state.taken_up?.0)).collect();
+        let indices: Vec<u32> = inner.known.values().filter_map(LeaseState::index).collect();
         for index in indices {
             let lease = inner.leases.get(index).map_err(io::Error::other)?;
             let until = lease.until.min(deadline);
@@ -225,12 +245,14 @@ impl Fence {
             inner.known.remove(vip);
             return Ok(());
         };
+
         inner.end(index)?;
         inner.write_tunnel(vip).map_err(|error| failed(index, error))?;
+
         // Clear this only after the writes succeed, or a retry would falsely report success.
         inner.known.remove(vip);
         if matches!(inner.leases, Leases::Map(..)) {
-            inner.lapsed.insert(*vip);
+            inner.withdrawn.insert(*vip);
         }
         Ok(())
     }
@@ -239,21 +261,24 @@ impl Fence {
     /// would keep thousands of them answering for many seconds.
     pub(crate) fn withdraw_all(&self, vips: &[IpAddr]) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        let withdraw = |vip| {
-            let known = inner.known.get_mut(vip)?;
+        let mut indices = Vec::new();
+        for vip in vips {
+            let Some(known) = inner.known.get_mut(vip) else { continue };
             known.offered = None;
-            Some(known.taken_up?.0)
-        };
-        let indices: Vec<_> = vips.iter().filter_map(withdraw).collect();
+            if let Some(index) = known.index() {
+                indices.push(index);
+            }
+        }
         inner.end_rules(&indices)?;
         drop(inner);
+
         vips.iter().map(|vip| self.withdraw(vip)).fold(Ok(()), Result::and)
     }
 
     /// Returns the VIPs withdrawn since the last call. If a grant is offered again before the plan notices the
     /// withdrawal, it must be reactivated although the plan is unchanged.
     pub(super) fn take_withdrawn(&self) -> BTreeSet<IpAddr> {
-        std::mem::take(&mut self.lock().lapsed)
+        std::mem::take(&mut self.lock().withdrawn)
     }
 
     /// Activates a grant, starting or continuing ownership until the offered deadline. `index` is the lease's index
@@ -262,10 +287,11 @@ impl Fence {
         let mut inner = self.lock();
         let taken_up = Some((index, epoch));
         // The map already holds the latest offer, but nftables rules may have been flushed.
-        let same = inner.known.get(vip).is_some_and(|known| known.taken_up == taken_up);
-        if same && matches!(inner.leases, Leases::Map(..)) {
+        let is_unchanged = inner.known.get(vip).is_some_and(|known| known.taken_up == taken_up);
+        if is_unchanged && matches!(inner.leases, Leases::Map(..)) {
             return Ok(());
         }
+
         inner.known.entry(*vip).or_default().taken_up = taken_up;
         let written = inner.write(vip);
         if written.is_err()
@@ -285,6 +311,7 @@ impl Fence {
                 inner.known.remove(vip);
             }
         }
+
         // End the lease even if it is unknown here, since a previous agent may have written it.
         inner.end(index)?;
         inner.write_tunnel(vip).map_err(|error| failed(index, error))
@@ -294,10 +321,14 @@ impl Fence {
     pub(super) fn give_up_each(&self, leases: &[(IpAddr, u32)]) -> Result<(), FenceError> {
         let mut inner = self.lock();
         for (vip, _) in leases {
-            inner.known.get_mut(vip).into_iter().for_each(|known| known.taken_up = None);
+            if let Some(known) = inner.known.get_mut(vip) {
+                known.taken_up = None;
+            }
         }
-        inner.end_rules(&Vec::from_iter(leases.iter().map(|(_, index)| *index)))?;
+        let indices: Vec<u32> = leases.iter().map(|(_, index)| *index).collect();
+        inner.end_rules(&indices)?;
         drop(inner);
+
         leases.iter().try_for_each(|(vip, index)| self.give_up(vip, *index))
     }
 
@@ -311,8 +342,7 @@ impl Fence {
         let taken = inner.known.values_mut().filter_map(|known| known.taken_up.take());
         let indices: Vec<u32> = taken.map(|(index, _)| index).collect();
         inner.end_rules(&indices)?;
-        let results = indices.into_iter().map(|index| inner.end(index));
-        results.fold(Ok(()), Result::and)
+        inner.end_each(indices)
     }
 
     /// Ends the leases of a previous agent.
@@ -322,6 +352,7 @@ impl Fence {
     /// Returns the first error after trying all leases.
     pub fn end_left(&self) -> Result<(), FenceError> {
         let mut inner = self.lock();
+
         let now = boot_time();
         let left: Vec<u32> = match &inner.leases {
             Leases::Map(_, map) => {
@@ -331,18 +362,18 @@ impl Fence {
             Leases::Rules(_) => (0..LEASES as u32).collect(),
             Leases::None => return Ok(()),
         };
-        let results = left.into_iter().map(|index| inner.end(index));
-        results.fold(Ok(()), Result::and)
+
+        inner.end_each(left)
     }
 
     /// Whether this host may announce a VIP: its lease is valid, or deadlines are not enforced.
     pub fn may_announce(&self, vip: &IpAddr) -> bool {
-        let kept = match &self.lock().leases {
+        let is_enforced = match &self.lock().leases {
             Leases::Map(..) => true,
             Leases::Rules(nft_fence) => nft_fence.fence_hook().is_some(),
             Leases::None => false,
         };
-        !kept || self.remaining(vip).is_some()
+        !is_enforced || self.remaining(vip).is_some()
     }
 
     /// Lets the WireGuard tunnels at these listen ports send only while this host owns their VIPs.
@@ -361,7 +392,7 @@ impl Fence {
 
     /// Whether a VIP's tunnel may send now.
     pub(crate) fn is_tunnel_open(&self, vip: &IpAddr) -> bool {
-        self.lock().tunnels.as_ref().is_some_and(|it| it.is_open(vip, boot_time()))
+        self.lock().tunnels.as_ref().is_some_and(|tunnels| tunnels.is_open(vip, boot_time()))
     }
 
     /// Removes the WireGuard fence. The tunnels must be deleted first.
@@ -376,11 +407,8 @@ impl Fence {
 
     /// The lease index of each VIP with an active grant.
     pub(super) fn granted(&self) -> BTreeMap<IpAddr, u32> {
-        self.lock()
-            .known
-            .iter()
-            .filter_map(|(vip, state)| Some((*vip, state.taken_up?.0)))
-            .collect()
+        let inner = self.lock();
+        inner.known.iter().filter_map(|(vip, state)| Some((*vip, state.index()?))).collect()
     }
 
     /// Releases spare memory after a bulk update.
@@ -393,11 +421,12 @@ impl Fence {
     /// The nanoseconds left of a VIP's lease; `None` if it is not held, `u64::MAX` if it has no deadline.
     pub fn remaining(&self, vip: &IpAddr) -> Option<u64> {
         let inner = self.lock();
-        let (index, _) = inner.known.get(vip)?.taken_up?;
+        let index = inner.known.get(vip)?.index()?;
         let lease = match &inner.leases {
             Leases::Rules(nft_fence) => nft_fence.written(index),
             leases => leases.get(index).ok()?,
         };
+
         let now = boot_time();
         match lease.until {
             u64::MAX => Some(u64::MAX),
@@ -413,9 +442,15 @@ impl Term {
 }
 
 impl LeaseState {
+    /// The lease index of the active grant.
+    fn index(&self) -> Option<u32> {
+        self.taken_up.map(|(index, _)| index)
+    }
+
     /// The lease index and the offered term, if that belongs to the active grant.
     fn active(&self) -> Option<(u32, Term)> {
-        let (term, (index, epoch)) = self.offered.zip(self.taken_up)?;
+        let term = self.offered?;
+        let (index, epoch) = self.taken_up?;
         (term.epoch == epoch).then_some((index, term))
     }
 }
@@ -434,18 +469,22 @@ impl Inner {
     }
 
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
-        self.backstop.iter().for_each(|rules| rules.queue(index, lease));
+        if let Some(rules) = &self.backstop {
+            rules.queue(index, lease);
+        }
         self.leases.set(index, lease)?;
-        self.copy.get_mut(index as usize).into_iter().for_each(|copy| *copy = lease);
+        if let Some(copy) = self.copy.get_mut(index as usize) {
+            *copy = lease;
+        }
         Ok(())
     }
 
     /// Gives a VIP's tunnel the term that is in force, if any.
     fn write_tunnel(&self, vip: &IpAddr) -> io::Result<()> {
         let Some(tunnels) = &self.tunnels else { return Ok(()) };
-        let term = self.known.get(vip).and_then(LeaseState::active);
-        tunnels
-            .set(vip, Lease { until: term.map_or(0, |(_, term)| term.until), ..Lease::default() })
+        let active = self.known.get(vip).and_then(LeaseState::active);
+        let until = active.map_or(0, |(_, term)| term.until);
+        tunnels.set(vip, Lease { until, ..Lease::default() })
     }
 
     /// With nftables, ends these leases in one transaction, which leaves [`Self::end`] nothing to wait for.
@@ -458,11 +497,17 @@ impl Inner {
         }
     }
 
+    /// Returns the first error after trying all leases.
+    fn end_each(&mut self, indices: Vec<u32>) -> Result<(), FenceError> {
+        indices.into_iter().map(|index| self.end(index)).fold(Ok(()), Result::and)
+    }
+
     /// Ends a lease by setting its deadline to now, which preserves its start time.
     fn end(&mut self, index: u32) -> Result<(), FenceError> {
         if matches!(self.leases, Leases::Map(..)) && self.ended.contains(&index) {
             return Ok(());
         }
+
         let old = self.leases.get(index)?;
         let now = boot_time();
         if old.until > now {
@@ -507,8 +552,9 @@ fn renewed(old: Lease, term: Term, now: u64) -> Lease {
 /// All leases, by index.
 fn read_all(map: BorrowedFd<'_>) -> io::Result<Vec<Lease>> {
     let mut all = Vec::with_capacity(LEASES);
-    let read = read_batches(map, "LEASES", |_: &[u32], leases: &[Lease]| all.extend(leases));
-    read.map(|()| all).map_err(|error| error.source)
+    read_batches(map, "LEASES", |_: &[u32], leases: &[Lease]| all.extend(leases))
+        .map_err(|error| error.source)?;
+    Ok(all)
 }
 
 fn failed(index: u32, source: impl Into<LeaseError>) -> FenceError {

@@ -22,16 +22,17 @@ use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::TableSize;
 
 use super::guard::Guard;
-use super::rules::{ClockReading, FenceSpec, Part, Terms, begin, renew, sets};
+use super::rules::{ClockReading, FenceSpec, Part, Terms, begin, held_map, renew, vip_set};
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::sync::server;
 use crate::drivers::dataplane::ebpf::tables::{Entry, TableSpec};
+use crate::linux::netfilter::Register::One;
 use crate::linux::netfilter::expiry::UNLESS_EXPIRED;
 use crate::linux::netfilter::{
     Batch, Comparison, ConntrackKey, Element, Expression, Family, Hook, Meta, NEW, Register,
     RejectWith, Set, Table, Verdict, destination, key, octets, port_set,
 };
-use crate::plan::{DataPlane, ForwardingPath, Frontend};
+use crate::plan::{Backend, DataPlane, ForwardingPath, Frontend};
 
 /// The inputs of the load balancing rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,46 +53,37 @@ struct FrontendSpec {
     /// The allowed source ranges; `None` allows all clients.
     sources: Option<BTreeSet<IpNet>>,
     /// The backends and their weights.
-    recipe: TableSpec,
+    backends: TableSpec,
 }
 
 impl BalancerSpec {
     /// Selects the frontends that this host balances.
     pub(crate) fn of(desired: &DataPlane) -> Self {
-        let here = |(port, frontend): &(&TransportAddr, &Frontend)| {
-            let own = SocketAddr::new(port.0, port.1);
-            // Skip a node address and port that is also a backend: its traffic may be another host's forwarded
-            // connection or health check.
-            match desired.vips.get(&port.0) {
-                Some(vip) if vip.host_address => vip.held && !frontend.backends.contains_key(&own),
-                vip => vip.is_some(),
+        let mut ports = BTreeMap::new();
+        let mut elsewhere = BTreeSet::new();
+        for (port, frontend) in desired.frontends.iter() {
+            let (vip, number, protocol) = *port;
+            if !is_balanced_here(desired, SocketAddr::new(vip, number), frontend) {
+                continue;
             }
-        };
-        let all = || desired.frontends.iter().map(|(port, it)| (port, it.as_ref()));
-        let frontends = || all().filter(here);
-        let elsewhere = |(port, frontend): (&TransportAddr, &Frontend)| -> Vec<TransportAddr> {
-            let backends = frontend.backends.iter();
-            let away = backends.filter(|(_, it)| {
-                !matches!(it.way, ForwardingPath::Here | ForwardingPath::None(_))
-            });
-            away.map(|(address, _)| server(port.2, *address)).collect()
-        };
-        let spread = |(port, frontend): (&TransportAddr, &Frontend)| {
-            let mut spread = FrontendSpec::of(frontend);
+
+            let mut spec = FrontendSpec::of(frontend);
             // Local clients of a local VIP use the VIP as their source address.
-            let own = desired.nodes.values().filter(|node| node.local).flat_map(|it| &it.addresses);
-            if let Some(sources) = &mut spread.sources
-                && own.clone().any(|own| sources.iter().any(|range| range.contains(own)))
+            if let Some(sources) = &mut spec.sources
+                && contains_local_address(sources, desired)
             {
-                sources.insert(port.0.into());
+                sources.insert(vip.into());
             }
-            (*port, spread)
-        };
-        Self {
-            ports: frontends().map(spread).collect(),
-            elsewhere: frontends().flat_map(elsewhere).collect(),
-            guard: Guard::of(desired),
+            ports.insert(*port, spec);
+
+            for (address, backend) in &frontend.backends {
+                if !matches!(backend.way, ForwardingPath::Here | ForwardingPath::None(_)) {
+                    elsewhere.insert(server(protocol, *address));
+                }
+            }
         }
+
+        Self { ports, elsewhere, guard: Guard::of(desired) }
     }
 
     /// The frontends for local clients when socket load balancing is unavailable. Local backends are preferred.
@@ -101,20 +93,24 @@ impl BalancerSpec {
         for port in &desired.clients.ports {
             let Some(frontend) = desired.frontends.get(port) else { continue };
             let mut frontend = Frontend::clone(frontend);
-            let is_here = |backend: &crate::plan::Backend| backend.way == ForwardingPath::Here;
-            if frontend.backends.values().any(|it| is_here(it) && it.share() > 0) {
+            let (_, _, protocol) = *port;
+
+            let is_here = |backend: &Backend| backend.way == ForwardingPath::Here;
+            if frontend.backends.values().any(|backend| is_here(backend) && backend.share() > 0) {
                 frontend.backends.retain(|_, backend| is_here(backend));
             } else {
-                elsewhere.extend(frontend.backends.keys().map(|address| server(port.2, *address)));
+                elsewhere
+                    .extend(frontend.backends.keys().map(|address| server(protocol, *address)));
             }
             ports.insert(*port, FrontendSpec { own: true, ..FrontendSpec::of(&frontend) });
         }
+
         Self { ports, elsewhere, guard: Guard::default() }
     }
 
     /// Leaves out the VIPs without a frontend. At each renewal the kernel validates every frontend once per VIP.
     pub(super) fn restrict(&self, spec: &FenceSpec) -> FenceSpec {
-        let balanced: BTreeSet<IpAddr> = self.ports.keys().map(|port| port.0).collect();
+        let balanced: BTreeSet<IpAddr> = self.ports.keys().map(|(vip, ..)| *vip).collect();
         let mut spec = spec.clone();
         spec.vips.retain(|vip, _| balanced.contains(vip));
         spec
@@ -126,30 +122,51 @@ impl BalancerSpec {
     }
 }
 
+fn is_balanced_here(desired: &DataPlane, address: SocketAddr, frontend: &Frontend) -> bool {
+    let Some(vip) = desired.vips.get(&address.ip()) else { return false };
+    if !vip.host_address {
+        return true;
+    }
+
+    // Skip a node address and port that is also a backend: its traffic may be another host's forwarded
+    // connection or health check.
+    vip.held && !frontend.backends.contains_key(&address)
+}
+
+fn contains_local_address(ranges: &BTreeSet<IpNet>, desired: &DataPlane) -> bool {
+    let local_nodes = desired.nodes.values().filter(|node| node.local);
+    let mut addresses = local_nodes.flat_map(|node| &node.addresses);
+    addresses.any(|address| ranges.iter().any(|range| range.contains(address)))
+}
+
 impl FrontendSpec {
     fn of(frontend: &Frontend) -> Self {
-        let usable =
-            frontend.backends.iter().filter(|(_, it)| !matches!(it.way, ForwardingPath::None(_)));
-        let usable = usable.filter(|(_, backend)| backend.share() > 0);
-        let entry = |(backend, (address, it)): (u32, (&SocketAddr, &crate::plan::Backend))| Entry {
-            is_down: it.excluded,
-            address: address.ip(),
-            port: address.port(),
-            weight: it.share(),
-            backend,
-            node: THIS_NODE,
-        };
-        let entries: Vec<_> = (0..).zip(usable).map(entry).collect();
+        let mut entries = Vec::new();
+        for (address, backend) in &frontend.backends {
+            if matches!(backend.way, ForwardingPath::None(_)) || backend.share() == 0 {
+                continue;
+            }
+            entries.push(Entry {
+                is_down: backend.excluded,
+                address: address.ip(),
+                port: address.port(),
+                weight: backend.share(),
+                backend: entries.len() as u32,
+                node: THIS_NODE,
+            });
+        }
+
         // Each slot costs a set element. Conntrack keeps connections on their backends, so these tables can be small
         // and can change size.
         let fits = |size: &&TableSize| size.slots() as usize >= 20 * entries.len();
         let size = TableSize::ALL.iter().find(fits).copied().unwrap_or_default();
+
         Self {
             own: frontend.host_address,
             affinity: frontend.affinity,
             silent: frontend.silent,
             sources: frontend.sources.clone(),
-            recipe: TableSpec::new(size, frontend.seed, &entries, None),
+            backends: TableSpec::new(size, frontend.seed, &entries, None),
         }
     }
 }
@@ -197,8 +214,8 @@ pub(super) fn replace_all(
     for part in parts(name) {
         begin(batch, part, spec, owned);
         let version = Version::of(part);
-        version.targets(batch, balanced);
-        version.write_held_addresses(batch, (balanced, spec), terms, now);
+        version.add_targets(batch, balanced);
+        version.write_held_addresses(batch, balanced, spec, terms, now);
         // Add the base chains last, so that no packet sees an incomplete table.
         version.add_base_chains(batch);
     }
@@ -213,9 +230,12 @@ pub(super) fn write_deadlines(
     now: ClockReading,
 ) {
     for part in parts(name) {
-        Version::of(part).write_held_addresses(batch, (balanced, spec), terms, now);
+        Version::of(part).write_held_addresses(batch, balanced, spec, terms, now);
     }
 }
+
+/// The number in the name of each backend's chain.
+type BackendNumbers = BTreeMap<TransportAddr, usize>;
 
 /// One IP version and its table.
 #[derive(Clone, Copy)]
@@ -237,203 +257,270 @@ impl<'n> Version<'n> {
         address.is_ipv4() == self.v4
     }
 
+    /// Loads the packet's source address into a register.
+    fn load_source(&self, to: Register) -> Expression<'static> {
+        let offset = if self.v4 { 12 } else { 8 };
+        Expression::Packet { offset, length: 4 * self.words, to }
+    }
+
     /// Adds the sets and chains of frontends and backends.
-    fn targets(&self, batch: &mut Batch, balanced: &BalancerSpec) {
+    fn add_targets(&self, batch: &mut Batch, balanced: &BalancerSpec) {
         let table = self.table;
         let set = port_set(PORTS, self.v4);
         batch.add_set(table, set);
         batch.add_set(table, Set { name: ELSEWHERE, ..set });
         batch.add_set(table, Set { name: FRONTENDS, map: true, ..set });
-        for (address, port, protocol) in balanced.elsewhere.iter().filter(|it| self.has(it.0)) {
-            let key = key(*address, *port, *protocol);
-            batch.allow_split();
-            batch.add_element(
-                table,
-                ELSEWHERE,
-                Element { key: &key, verdict: None, lifetime: None },
-            );
-        }
-        let frontends: Vec<_> =
-            balanced.ports.iter().filter(|(port, _)| self.has(port.0)).collect();
-        let mut backends = BTreeMap::new();
-        for ((_, _, protocol), spread) in &frontends {
-            for entry in spread.recipe.entries() {
-                let next = backends.len();
-                let server = (entry.address, entry.port, *protocol);
-                backends.entry(server).or_insert(next);
+
+        for &(address, port, protocol) in &balanced.elsewhere {
+            if self.has(address) {
+                batch.allow_split();
+                self.add_to_set(batch, ELSEWHERE, &key(address, port, protocol));
             }
         }
+
+        let frontends: Vec<_> =
+            balanced.ports.iter().filter(|((vip, ..), _)| self.has(*vip)).collect();
+        let backends = number_backends(&frontends);
         for (server, number) in &backends {
             batch.allow_split();
-            self.backend(batch, &format!("backend-{number}"), *server);
+            self.add_backend(batch, &backend_chain(*number), *server);
         }
-        for (number, (port, spread)) in frontends.iter().enumerate() {
+        for (number, (port, frontend)) in frontends.into_iter().enumerate() {
             batch.allow_split();
-            let (chain, key) = (format!("frontend-{number}"), key(port.0, port.1, port.2));
-            let to = |it: &Entry| format!("backend-{}", backends[&(it.address, it.port, port.2)]);
-            match &spread.sources {
-                None => self.frontend(batch, &chain, port.2, spread, to),
-                Some(sources) => {
-                    let allowed = format!("allowed-{number}");
-                    self.frontend(batch, &allowed, port.2, spread, to);
-                    self.admit(batch, (&chain, &allowed), sources);
-                }
-            }
-            let verdict = Some(Verdict::Goto(&chain));
-            batch.add_element(table, FRONTENDS, Element { key: &key, verdict, lifetime: None });
-            if spread.own {
-                let (key, vips) = (octets(&port.0), sets(self.v4)[0]);
-                batch.add_element(
-                    table,
-                    vips,
-                    Element { key: &key, verdict: None, lifetime: None },
-                );
-            } else {
-                batch.add_element(
-                    table,
-                    PORTS,
-                    Element { key: &key, verdict: None, lifetime: None },
-                );
-            }
+            self.add_frontend(batch, number, *port, frontend, &backends);
         }
+
         batch.add_chain(table, BALANCE, None);
-        let lookup = [Expression::Map(Register::One, FRONTENDS)];
+        let lookup = [Expression::Map(One, FRONTENDS)];
         batch.add_rule(table, BALANCE, &[&destination(self.v4)[..], &lookup].concat());
     }
 
-    /// Adds a chain that sends clients in `sources` to the chain `to`, and drops all others.
-    fn admit(&self, batch: &mut Batch, (chain, to): (&str, &str), sources: &BTreeSet<IpNet>) {
-        use Expression::{Compare, Do, Mask, Packet};
-        let (offset, length) = if self.v4 { (12, 4) } else { (8, 16) };
-        let one = Register::One;
+    fn add_to_set(&self, batch: &mut Batch, set: &str, key: &[u8]) {
+        batch.add_element(self.table, set, Element { key, verdict: None, lifetime: None });
+    }
+
+    /// Adds a frontend's chains and set elements.
+    fn add_frontend(
+        &self,
+        batch: &mut Batch,
+        number: usize,
+        (vip, port, protocol): TransportAddr,
+        frontend: &FrontendSpec,
+        backends: &BackendNumbers,
+    ) {
+        let chain = format!("frontend-{number}");
+        if let Some(sources) = &frontend.sources {
+            let allowed = format!("allowed-{number}");
+            self.add_selection(batch, &allowed, protocol, frontend, backends);
+            self.add_source_filter(batch, &chain, sources, &allowed);
+        } else {
+            self.add_selection(batch, &chain, protocol, frontend, backends);
+        }
+
+        let key = key(vip, port, protocol);
+        let verdict = Some(Verdict::Goto(&chain));
+        batch.add_element(self.table, FRONTENDS, Element { key: &key, verdict, lifetime: None });
+        if frontend.own {
+            self.add_to_set(batch, vip_set(self.v4), &octets(&vip));
+        } else {
+            self.add_to_set(batch, PORTS, &key);
+        }
+    }
+
+    /// Adds a chain that sends clients in `sources` to the chain `allowed`, and drops all others.
+    fn add_source_filter(
+        &self,
+        batch: &mut Batch,
+        chain: &str,
+        sources: &BTreeSet<IpNet>,
+        allowed: &str,
+    ) {
+        use Expression::{Compare, Do, Mask};
+
         batch.add_chain(self.table, chain, None);
         for range in sources {
-            let (mask, network) = (octets(&range.netmask()), octets(&range.network()));
-            let within = [Mask(one, &mask), Compare(one, Comparison::Equal, &network)];
-            let client = [Packet { offset, length, to: one }];
-            let on = [Do(Verdict::Goto(to))];
-            batch.add_rule(self.table, chain, &[&client[..], &within, &on].concat());
+            let mask = octets(&range.netmask());
+            let network = octets(&range.network());
+            let rule = [
+                self.load_source(One),
+                Mask(One, &mask),
+                Compare(One, Comparison::Equal, &network),
+                Do(Verdict::Goto(allowed)),
+            ];
+            batch.add_rule(self.table, chain, &rule);
         }
         batch.add_rule(self.table, chain, &[Do(Verdict::Drop)]);
     }
 
     /// Adds a backend's DNAT chain.
-    fn backend(&self, batch: &mut Batch, chain: &str, (address, port, protocol): TransportAddr) {
+    fn add_backend(
+        &self,
+        batch: &mut Batch,
+        chain: &str,
+        (address, port, protocol): TransportAddr,
+    ) {
         use Expression::{Count, Put, Translate};
-        let (octets, at) = (octets(&address), port.to_be_bytes());
-        let port = Register::Word(4);
-        let to = [
+
+        let address = octets(&address);
+        let port = port.to_be_bytes();
+        let port_register = Register::Word(4);
+        let dnat = [
             Count,
-            Put(Register::One, &octets),
-            Put(port, &at),
-            Translate { v4: self.v4, address: Register::One, port },
+            Put(One, &address),
+            Put(port_register, &port),
+            Translate { v4: self.v4, address: One, port: port_register },
         ];
+
         batch.add_chain(self.table, chain, None);
-        batch.add_rule(self.table, chain, &[&of(&[protocol as u8])[..], &to].concat());
+        batch.add_rule(
+            self.table,
+            chain,
+            &[&match_protocol(&[protocol as u8])[..], &dnat].concat(),
+        );
     }
 
     /// Adds a chain that selects a backend, or rejects the connection if there is none.
-    fn frontend(
+    fn add_selection(
         &self,
         batch: &mut Batch,
         chain: &str,
         protocol: Protocol,
-        spread: &FrontendSpec,
-        to: impl Fn(&Entry) -> String,
+        frontend: &FrontendSpec,
+        backends: &BackendNumbers,
     ) {
-        use Expression::{Do, Hash, MapUnnamed, Packet, Refuse, Segment};
-        let entries: Vec<Entry> = spread.recipe.entries().collect();
+        let entries: Vec<Entry> = frontend.backends.entries().collect();
+        let protocol_number = [protocol as u8];
+        let has_protocol = match_protocol(&protocol_number);
         batch.add_chain(self.table, chain, None);
-        let number = [protocol as u8];
-        let of = of(&number);
+
         if entries.is_empty() {
-            let refusal = match protocol {
-                Protocol::Tcp => RejectWith::Reset,
-                _ if self.v4 => RejectWith::Unreachable4,
-                _ => RejectWith::Unreachable6,
-            };
-            let answer = if spread.silent { Do(Verdict::Drop) } else { Refuse(refusal) };
-            batch.add_rule(self.table, chain, &[&of[..], &[answer]].concat());
+            let refusal = [self.refusal(protocol, frontend)];
+            batch.add_rule(self.table, chain, &[&has_protocol[..], &refusal].concat());
             return;
         }
-        let names: Vec<_> = entries.iter().map(to).collect();
+
+        let names: Vec<_> = entries
+            .iter()
+            .map(|entry| backend_chain(backends[&(entry.address, entry.port, protocol)]))
+            .collect();
         // Each slot costs a set element, and only weights and affinity need more than one per backend.
-        let is_even = entries.iter().all(|it| it.weight == entries[0].weight);
-        let verdicts: Vec<_> = if is_even && spread.affinity == Affinity::None {
+        let is_even = entries.iter().all(|entry| entry.weight == entries[0].weight);
+        let verdicts: Vec<_> = if is_even && frontend.affinity == Affinity::None {
             names.iter().map(|name| Verdict::Goto(name)).collect()
         } else {
-            let slots = spread.recipe.table().slots;
+            let slots = frontend.backends.table().slots;
             slots.iter().map(|slot| Verdict::Goto(&names[slot.backend() as usize])).collect()
         };
-        let slots = batch.add_unnamed(self.table, &verdicts);
-        let (offset, length) = if self.v4 { (12, 4) } else { (8, 16) };
-        // The seed is well mixed, so its low 32 bits suffice.
-        let seed = spread.recipe.seed as u32;
-        let from = Register::Word(4);
-        let mut choice = vec![Packet { offset, length, to: from }];
-        let mut hashed = length;
-        if spread.affinity == Affinity::None {
-            let to = Register::Word(4 + self.words);
-            choice.push(Segment { offset: 0, length: 2, to });
-            hashed += 4;
+        let slot_map = batch.add_unnamed(self.table, &verdicts);
+
+        let mut selection = self.hash_client(frontend, verdicts.len() as u32);
+        selection.push(Expression::MapUnnamed(One, slot_map));
+        batch.add_rule(self.table, chain, &[&has_protocol[..], &selection].concat());
+    }
+
+    /// The answer of a frontend without backends.
+    fn refusal(&self, protocol: Protocol, frontend: &FrontendSpec) -> Expression<'static> {
+        if frontend.silent {
+            return Expression::Do(Verdict::Drop);
         }
-        choice.push(Hash { from, length: hashed, seed, slots: verdicts.len() as u32 });
-        choice.push(MapUnnamed(Register::One, slots));
-        batch.add_rule(self.table, chain, &[&of[..], &choice].concat());
+
+        Expression::Refuse(match protocol {
+            Protocol::Tcp => RejectWith::Reset,
+            _ if self.v4 => RejectWith::Unreachable4,
+            _ => RejectWith::Unreachable6,
+        })
+    }
+
+    /// Hashes the client's address to a slot, together with its port if there is no affinity.
+    fn hash_client(&self, frontend: &FrontendSpec, slots: u32) -> Vec<Expression<'static>> {
+        let from = Register::Word(4);
+        let mut expressions = vec![self.load_source(from)];
+        let mut length = 4 * self.words;
+        if frontend.affinity == Affinity::None {
+            let to = Register::Word(4 + self.words);
+            expressions.push(Expression::Segment { offset: 0, length: 2, to });
+            length += 4;
+        }
+
+        // The seed is well mixed, so its low 32 bits suffice.
+        let seed = frontend.backends.seed as u32;
+        expressions.push(Expression::Hash { from, length, seed, slots });
+        expressions
     }
 
     /// Writes the held addresses and their deadlines.
     fn write_held_addresses(
         &self,
         batch: &mut Batch,
-        what: (&BalancerSpec, &FenceSpec),
+        balanced: &BalancerSpec,
+        spec: &FenceSpec,
         terms: &Terms,
         now: ClockReading,
     ) {
-        let (balanced, spec) = what;
         renew(batch, self.part, spec, terms, Verdict::Goto(BALANCE), now);
-        let own = balanced.ports.iter().filter(|(port, spread)| spread.own && self.has(port.0));
-        let own: BTreeSet<_> = own.map(|(port, _)| port.0).collect();
-        for address in own {
-            let (key, verdict) = (octets(&address), Some(Verdict::Goto(BALANCE)));
-            let element = Element { key: &key, verdict, lifetime: None };
-            batch.add_element(self.table, sets(self.v4)[1], element);
+
+        let node_addresses: BTreeSet<_> = balanced
+            .ports
+            .iter()
+            .filter(|((address, ..), frontend)| frontend.own && self.has(*address))
+            .map(|((address, ..), _)| *address)
+            .collect();
+        for address in node_addresses {
+            let verdict = Some(Verdict::Goto(BALANCE));
+            let element = Element { key: &octets(&address), verdict, lifetime: None };
+            batch.add_element(self.table, held_map(self.v4), element);
         }
     }
 
     /// Adds the base chains, which connect the table to the netfilter hooks.
     fn add_base_chains(&self, batch: &mut Batch) {
         use Expression::{Compare, Do, In, Map, Mask, Masquerade, Packet, Track};
-        let ([vips, held], one) = (sets(self.v4), Register::One);
+
         let (offset, length) = if self.v4 { (16, 4) } else { (24, 16) };
         for (chain, hook) in [("arriving", Hook::TranslateArriving), ("own", Hook::TranslateOwn)] {
             batch.add_chain(self.table, chain, Some(hook));
-            let rule = [Packet { offset, length, to: one }, Map(one, held)];
+            let rule = [Packet { offset, length, to: One }, Map(One, held_map(self.v4))];
             batch.add_rule(self.table, chain, &[UNLESS_EXPIRED, rule].concat());
         }
+
         let target = if self.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
         batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
-        let ours = [UNLESS_EXPIRED, [Track(target, one), In(one, vips)]].concat();
-        let away = [In(one, ELSEWHERE), Masquerade];
+        let ours = [UNLESS_EXPIRED, [Track(target, One), In(One, vip_set(self.v4))]].concat();
+        let away = [In(One, ELSEWHERE), Masquerade];
         batch.add_rule(self.table, "leaving", &[&ours, &destination(self.v4)[..], &away].concat());
-        let (new, nothing) = (NEW.to_ne_bytes(), [0; 4]);
-        let begins = [
-            Track(ConntrackKey::State, one),
-            Mask(one, &new),
-            Compare(one, Comparison::Different, &nothing),
+
+        let new = NEW.to_ne_bytes();
+        let is_new = [
+            Track(ConntrackKey::State, One),
+            Mask(One, &new),
+            Compare(One, Comparison::Different, &[0; 4]),
         ];
-        let missed = [&[In(one, PORTS)][..], &UNLESS_EXPIRED, &[Do(Verdict::Drop)]].concat();
+        let missed = [&[In(One, PORTS)][..], &UNLESS_EXPIRED, &[Do(Verdict::Drop)]].concat();
         batch.add_chain(self.table, "missed", Some(Hook::Input));
         batch.add_rule(
             self.table,
             "missed",
-            &[&begins, &destination(self.v4)[..], &missed].concat(),
+            &[&is_new, &destination(self.v4)[..], &missed].concat(),
         );
     }
 }
 
+fn number_backends(frontends: &[(&TransportAddr, &FrontendSpec)]) -> BackendNumbers {
+    let mut numbers = BTreeMap::new();
+    for ((_, _, protocol), frontend) in frontends {
+        for entry in frontend.backends.entries() {
+            let next = numbers.len();
+            numbers.entry((entry.address, entry.port, *protocol)).or_insert(next);
+        }
+    }
+    numbers
+}
+
+fn backend_chain(number: usize) -> String {
+    format!("backend-{number}")
+}
+
 /// Matches a transport protocol. The match is redundant, but `nft` needs it to print and parse the ports.
-fn of(protocol: &[u8]) -> [Expression<'_>; 2] {
-    let one = Register::One;
-    [Expression::Load(Meta::Transport, one), Expression::Compare(one, Comparison::Equal, protocol)]
+fn match_protocol(protocol: &[u8]) -> [Expression<'_>; 2] {
+    [Expression::Load(Meta::Transport, One), Expression::Compare(One, Comparison::Equal, protocol)]
 }

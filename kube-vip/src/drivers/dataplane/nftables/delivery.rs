@@ -93,10 +93,15 @@ impl DeliveryTables {
             );
 
             has_tables &= self.written.iter().any(|(family, _)| *family == table.family);
-            self.ports.extend(new.map(|targets| (port, targets)));
+            if let Some(targets) = new {
+                self.ports.insert(port, targets);
+            }
         }
 
-        if self.error.is_none() && (!has_tables || self.commit(batch).is_err()) {
+        if self.error.is_some() {
+            return;
+        }
+        if !has_tables || self.commit(batch).is_err() {
             self.rewrite();
         }
     }
@@ -150,7 +155,10 @@ impl DeliveryTables {
             return Ok(());
         }
 
-        let filter = self.filter.take().map_or_else(Filter::open, Ok)?;
+        let filter = match self.filter.take() {
+            Some(filter) => filter,
+            None => Filter::open()?,
+        };
         filter.change(batch)?;
         self.filter = Some(filter);
         Ok(())
@@ -170,6 +178,11 @@ pub(crate) fn label_of(backend: SocketAddr) -> u32 {
     label::of(&backend.ip().into(), backend.port())
 }
 
+/// Keeps one backend for each label, because two would fail the whole batch.
+fn backends_by_label(targets: &Targets) -> BTreeMap<u32, SocketAddr> {
+    targets.backends.iter().map(|backend| (label_of(*backend), *backend)).collect()
+}
+
 fn write_targets(
     batch: &mut Batch,
     table: Table<'_>,
@@ -180,10 +193,8 @@ fn write_targets(
     let (address, number, protocol) = port;
     let frontend = key(address, number, protocol);
 
-    // Two backends with one label would fail the whole batch.
-    let [old_backends, new_backends] = [old, new].map(|targets| {
-        BTreeMap::from_iter(targets.backends.iter().map(|backend| (label_of(*backend), *backend)))
-    });
+    let old_backends = backends_by_label(old);
+    let new_backends = backends_by_label(new);
     let key_of = |label: &u32| [&frontend[..], &label.to_ne_bytes()].concat();
 
     for (label, backend) in &old_backends {

@@ -21,7 +21,7 @@ use crate::plan::{DataPlane, Vip};
 pub(crate) struct NftDataPlane {
     nft_fence: Option<NftFence>,
     /// The lease index of each VIP.
-    numbers: Ids<IpAddr>,
+    lease_indices: Ids<IpAddr>,
     /// Why the fence is not installed.
     last_error: Option<String>,
     /// Why load balancing is disabled.
@@ -40,9 +40,10 @@ impl NftDataPlane {
             Err(error) => (None, Some(error.to_string())),
         };
         let unbalanced = last_error.clone();
+
         Self {
             nft_fence,
-            numbers: Ids::new(0, LEASES as u32),
+            lease_indices: Ids::new(0, LEASES as u32),
             last_error,
             unbalanced,
             lifetime: None,
@@ -77,21 +78,25 @@ impl NftDataPlane {
         interfaces: BTreeMap<String, u32>,
         vips: impl Iterator<Item = &'v IpAddr>,
     ) -> Result<bool, DriverError> {
-        let number = |vip: &IpAddr| {
-            let number = self.numbers.get_or_take(vip, "VIPs");
-            number.map(|number| (*vip, number)).map_err(SyncError::from)
-        };
-        let vips = vips.map(number).collect::<Result<_, _>>()?;
+        let mut indices = BTreeMap::new();
+        for vip in vips {
+            let index = self.lease_indices.get_or_take(vip, "VIPs").map_err(SyncError::from)?;
+            indices.insert(*vip, index);
+        }
+
         let Some(nft_fence) = &self.nft_fence else { return Ok(false) };
         let result = nft_fence.set_vips(FenceSpec {
             interfaces,
-            vips,
+            vips: indices,
             lifetime: self.lifetime,
             tunnels: false,
         });
+
         let last_error = result.err().map(|error| error.to_string());
-        if let Some(last_error) = last_error.as_ref().filter(|_| self.last_error != last_error) {
-            warn!(error = %last_error, "failed to install the nftables fence");
+        if let Some(error) = &last_error
+            && self.last_error != last_error
+        {
+            warn!(%error, "failed to install the nftables fence");
         }
         self.last_error = last_error;
         Ok(self.last_error.is_none())
@@ -99,47 +104,66 @@ impl NftDataPlane {
 
     /// Ends lost leases, updates the rules, then starts new leases.
     pub(crate) fn apply(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
-        let known: Vec<_> = self.numbers.iter().map(|(vip, index)| (*vip, index)).collect();
-        let is_lost = |(vip, _): &&(IpAddr, u32)| {
-            desired.vips.get(vip).is_none_or(|vip| vip.grant.is_none() && !is_shared(vip))
-        };
-        fence.give_up_each(&Vec::from_iter(known.iter().filter(is_lost).copied()))?;
-        for (vip, _) in known {
-            if !desired.has_lease(&vip) {
-                self.numbers.release(&vip);
-            }
-        }
+        self.end_lost_leases(desired, fence)?;
+
         if let Some(nft_fence) = &self.nft_fence {
             nft_fence.balance(BalancerSpec::of(desired));
         }
+
         let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
         let vips =
             desired.vips.iter().filter(|(_, vip)| !vip.host_address && (vip.held || !vip.routed));
-        if self.set_vips(interfaces.collect(), vips.map(|(address, _)| address))? {
-            for (vip, grant) in desired.leases() {
-                if let (Some(grant), Some(index)) = (grant, self.numbers.get(vip)) {
-                    fence.take_up(vip, index, grant.epoch)?;
-                }
-            }
-            for (vip, _) in desired.vips.iter().filter(|(_, vip)| is_shared(vip)) {
-                if let Some(index) = self.numbers.get(vip) {
-                    fence.offer(vip, UNLIMITED_TERM)?;
-                    fence.take_up(vip, index, UNLIMITED_TERM.epoch)?;
-                }
+        let is_installed = self.set_vips(interfaces.collect(), vips.map(|(address, _)| address))?;
+        if is_installed {
+            self.start_leases(desired, fence)?;
+        }
+
+        let Some(nft_fence) = &self.nft_fence else { return Ok(()) };
+        let unbalanced = nft_fence.flush();
+        if let Some(reason) = &unbalanced
+            && self.unbalanced != unbalanced
+        {
+            warn!(%reason, "load balancing is disabled");
+        }
+        self.unbalanced = unbalanced;
+
+        if let Err(error) = self.untranslated.delete_entries(desired) {
+            warn!(%error, "failed to delete conntrack entries that predate the NAT rules; those connections may hang");
+        }
+        // This must follow the rule update, or new flows could still reach those backends.
+        if let Err(error) = self.drains.delete_stale_flows(desired) {
+            warn!(%error, "failed to delete the conntrack entries of removed backends");
+        }
+        Ok(())
+    }
+
+    fn end_lost_leases(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
+        let known: Vec<_> = self.lease_indices.iter().map(|(vip, index)| (*vip, index)).collect();
+        let is_lost = |(vip, _): &&(IpAddr, u32)| {
+            desired.vips.get(vip).is_none_or(|vip| vip.grant.is_none() && !is_shared(vip))
+        };
+        let lost: Vec<_> = known.iter().filter(is_lost).copied().collect();
+        fence.give_up_each(&lost)?;
+
+        for (vip, _) in known {
+            if !desired.has_lease(&vip) {
+                self.lease_indices.release(&vip);
             }
         }
-        if let Some(nft_fence) = &self.nft_fence {
-            let unbalanced = nft_fence.flush();
-            if let Some(reason) = unbalanced.as_ref().filter(|_| self.unbalanced != unbalanced) {
-                warn!(%reason, "load balancing is disabled");
+        Ok(())
+    }
+
+    fn start_leases(&self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
+        for (vip, grant) in desired.leases() {
+            if let (Some(grant), Some(index)) = (grant, self.lease_indices.get(vip)) {
+                fence.take_up(vip, index, grant.epoch)?;
             }
-            self.unbalanced = unbalanced;
-            if let Err(error) = self.untranslated.delete_entries(desired) {
-                warn!(%error, "failed to delete conntrack entries that predate the NAT rules; those connections may hang");
-            }
-            // This must follow the rule update, or new flows could still reach those backends.
-            if let Err(error) = self.drains.delete_stale_flows(desired) {
-                warn!(%error, "failed to delete the conntrack entries of removed backends");
+        }
+
+        for (vip, _) in desired.vips.iter().filter(|(_, vip)| is_shared(vip)) {
+            if let Some(index) = self.lease_indices.get(vip) {
+                fence.offer(vip, UNLIMITED_TERM)?;
+                fence.take_up(vip, index, UNLIMITED_TERM.epoch)?;
             }
         }
         Ok(())
@@ -147,7 +171,9 @@ impl NftDataPlane {
 
     /// Restarts the rules' lifetime. The writer logs a failure.
     pub(crate) fn refresh(&self) {
-        if let Some(nft_fence) = self.nft_fence.as_ref().filter(|_| self.lifetime.is_some()) {
+        if let Some(nft_fence) = &self.nft_fence
+            && self.lifetime.is_some()
+        {
             nft_fence.flush();
         }
     }
@@ -161,7 +187,9 @@ impl NftDataPlane {
 
     /// Removes the rules.
     pub(crate) fn close(&self) {
-        if let Some(Err(error)) = self.nft_fence.as_ref().map(NftFence::close) {
+        if let Some(nft_fence) = &self.nft_fence
+            && let Err(error) = nft_fence.close()
+        {
             warn!(%error, "failed to remove the nftables rules");
         }
     }

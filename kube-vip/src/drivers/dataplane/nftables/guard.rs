@@ -48,55 +48,66 @@ impl Guard {
         for (table, v4) in self.tables(name) {
             batch.add_table(table, owned);
             expiry::add_set(batch, table);
-            self.sets(batch, table, v4);
-            chains(batch, table, v4);
+            self.add_sets(batch, table, v4);
+            add_chains(batch, table, v4);
         }
     }
 
     /// Keeps the rules in force for `lifetime`, or for ever.
     pub(super) fn refresh(&self, batch: &mut Batch, name: &str, lifetime: Option<Duration>) {
-        self.tables(name).for_each(|(table, _)| expiry::refresh(batch, table, lifetime));
+        for (table, _) in self.tables(name) {
+            expiry::refresh(batch, table, lifetime);
+        }
     }
 
     /// The tables that have VIPs, with true for IPv4.
     fn tables<'n>(&self, name: &'n str) -> impl Iterator<Item = (Table<'n>, bool)> {
-        let tables = balance::tables(name).into_iter().map(|it| (it, it.family == Family::Ipv4));
+        let tables =
+            balance::tables(name).into_iter().map(|table| (table, table.family == Family::Ipv4));
         tables.filter(|(_, v4)| self.vips.iter().any(|vip| vip.is_ipv4() == *v4))
     }
 
-    fn sets(&self, batch: &mut Batch, table: Table<'_>, v4: bool) {
+    fn add_sets(&self, batch: &mut Batch, table: Table<'_>, v4: bool) {
         // `TYPE_IPADDR` and `TYPE_IP6ADDR` of nft.
         let (kind, length) = if v4 { (7, 4) } else { (8, 16) };
         batch.add_set(table, Set { name: VIPS, kind, length, map: false, timeout: false });
         batch.add_set(table, port_set(PORTS, v4));
-        let vips = self.vips.iter().filter(|it| it.is_ipv4() == v4).map(|it| (VIPS, octets(it)));
-        let ports = self.ports.iter().filter(|it| it.0.is_ipv4() == v4);
-        for (set, key) in vips.chain(ports.map(|it| (PORTS, key(it.0, it.1, it.2)))) {
-            batch.add_element(table, set, Element { key: &key, verdict: None, lifetime: None });
+
+        for vip in self.vips.iter().filter(|vip| vip.is_ipv4() == v4) {
+            let key = octets(vip);
+            batch.add_element(table, VIPS, Element { key: &key, verdict: None, lifetime: None });
+        }
+        for &(vip, port, protocol) in self.ports.iter().filter(|(vip, ..)| vip.is_ipv4() == v4) {
+            let key = key(vip, port, protocol);
+            batch.add_element(table, PORTS, Element { key: &key, verdict: None, lifetime: None });
         }
     }
 }
 
-fn chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
+fn add_chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
     use Comparison::{Different, Equal};
     use Expression::{Compare, Count, Do, In, Load, Mask, Track};
-    let (one, icmp) = (Register::One, [if v4 { 1 } else { 58 }]);
+    use Register::One;
+
+    let icmp = [if v4 { 1 } else { 58 }];
     let [address, protocol, port] = destination(v4);
     let allowed: [&[Expression<'_>]; 4] = [
-        &[address, protocol, port, In(one, PORTS)],
+        &[address, protocol, port, In(One, PORTS)],
         &[
-            Track(ConntrackKey::State, one),
-            Mask(one, &ESTABLISHED_OR_RELATED),
-            Compare(one, Different, &[0; 4]),
+            Track(ConntrackKey::State, One),
+            Mask(One, &ESTABLISHED_OR_RELATED),
+            Compare(One, Different, &[0; 4]),
         ],
-        &[Load(Meta::Transport, one), Compare(one, Equal, &icmp)],
-        &[Load(Meta::InputInterface, one), Compare(one, Equal, &LOOPBACK_INDEX)],
+        &[Load(Meta::Transport, One), Compare(One, Equal, &icmp)],
+        &[Load(Meta::InputInterface, One), Compare(One, Equal, &LOOPBACK_INDEX)],
     ];
+
     batch.add_chain(table, GUARD, None);
     for condition in allowed {
         batch.add_rule(table, GUARD, &[condition, &[Do(Verdict::Accept)]].concat());
     }
     batch.add_rule(table, GUARD, &[UNLESS_EXPIRED, [Count, Do(Verdict::Drop)]].concat());
+
     batch.add_chain(table, ENTRY, Some(Hook::Prerouting));
-    batch.add_rule(table, ENTRY, &[address, In(one, VIPS), Do(Verdict::Goto(GUARD))]);
+    batch.add_rule(table, ENTRY, &[address, In(One, VIPS), Do(Verdict::Goto(GUARD))]);
 }

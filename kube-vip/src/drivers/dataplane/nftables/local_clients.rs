@@ -43,28 +43,16 @@ impl LocalClientRules {
         if wanted == self.written {
             return;
         }
-        let mut batch = Batch::new();
-        if wanted.is_empty() {
-            balance::remove(&mut batch, &self.name);
-        } else {
-            // These rules follow the plan, and have no lease deadline.
-            let what = (&wanted, &FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() });
-            balance::replace_all(
-                &mut batch,
-                &self.name,
-                what,
-                &Terms::new(),
-                false,
-                ClockReading::now(),
-            );
-        }
+
+        let batch = self.replacement(&wanted);
         match Filter::open().and_then(|filter| filter.change(batch)) {
             Ok(()) => {
                 if wanted.is_empty() != self.written.is_empty() {
                     let state = if wanted.is_empty() { "disabled" } else { "enabled" };
                     info!("nftables load balancing {state} for local clients");
                 }
-                (self.written, self.last_error) = (wanted, None);
+                self.written = wanted;
+                self.last_error = None;
             }
             Err(error) => {
                 let last_error = Some(error.to_string());
@@ -76,15 +64,32 @@ impl LocalClientRules {
         }
     }
 
+    /// The batch that replaces the written rules with `wanted`.
+    fn replacement(&self, wanted: &BalancerSpec) -> Batch {
+        let mut batch = Batch::new();
+        if wanted.is_empty() {
+            balance::remove(&mut batch, &self.name);
+            return batch;
+        }
+
+        // These rules follow the plan, and have no lease deadline.
+        let spec = FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() };
+        let now = ClockReading::now();
+        balance::replace_all(&mut batch, &self.name, (wanted, &spec), &Terms::new(), false, now);
+        batch
+    }
+
     /// Restarts the rules' lifetime.
     pub(crate) fn refresh(&mut self) {
         if self.written.is_empty() || self.lifetime.is_none() {
             return;
         }
+
         let mut batch = Batch::new();
         for table in balance::tables(&self.name) {
             expiry::refresh(&mut batch, table, self.lifetime);
         }
+
         if let Err(error) = Filter::open().and_then(|filter| filter.change(batch)) {
             warn!(
                 %error,

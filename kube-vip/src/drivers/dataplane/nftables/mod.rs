@@ -89,7 +89,7 @@ struct State {
     failure: Option<Failure>,
     fence_hook: Option<FenceHook>,
     /// Rejected load balancing rules should be retried.
-    again: bool,
+    retry_balancer: bool,
     closing: bool,
     /// The writer ends, and leaves the rules in place.
     releasing: bool,
@@ -106,10 +106,51 @@ impl State {
     /// The leases that have ended since the last write, unless anything else is due.
     fn only_ended(&self) -> Option<Vec<u32>> {
         let now = boot_time();
-        let changed = self.terms.iter().filter(|(index, it)| self.written.get(index) != Some(it));
-        let ended: Option<Vec<_>> =
-            changed.map(|(index, lease)| (!lease.holds_at(now)).then_some(*index)).collect();
-        ended.filter(|ended| !ended.is_empty() && !self.again && self.failure.is_none())
+        let mut ended = Vec::new();
+        for (index, lease) in &self.terms {
+            if self.written.get(index) == Some(lease) {
+                continue;
+            }
+            if lease.holds_at(now) {
+                return None;
+            }
+            ended.push(*index);
+        }
+
+        if ended.is_empty() || self.retry_balancer || self.failure.is_some() {
+            return None;
+        }
+        Some(ended)
+    }
+
+    /// Marks the requested leases as in flight, keeping the later deadline of each.
+    fn mark_sent(&mut self) {
+        for (index, lease) in &self.terms {
+            let sent = self.sent.entry(*index).or_insert(*lease);
+            if lease.until > sent.until {
+                *sent = *lease;
+            }
+        }
+    }
+
+    fn record_success(&mut self, written: Terms) {
+        if self.failure.take().is_some() {
+            info!("nftables lease updates have recovered");
+        }
+        self.written = written;
+        self.sent.clear();
+    }
+
+    fn record_failure(&mut self, error: &NetfilterError) {
+        if self.failure.is_none() {
+            warn!(%error, "failed to update the nftables fence; VIP leases will expire at their deadline");
+        }
+
+        let kind = match error.errno() {
+            Some(errno) => io::Error::from_raw_os_error(errno).kind(),
+            None => io::ErrorKind::Other,
+        };
+        self.failure = Some(Failure(kind, error.to_string()));
     }
 }
 
@@ -128,16 +169,18 @@ impl NftFence {
         if is_hook_forced("none") {
             return Err(NetfilterError::Reach(io::Error::other("KUBE_VIP_FENCE=none")));
         }
+
         let writer = Writer::open(instance)?;
         let shared = Arc::new(Shared {
             state: Mutex::default(),
             requested: Condvar::new(),
             done: Condvar::new(),
         });
-        let of_thread = Arc::clone(&shared);
+
+        let for_thread = Arc::clone(&shared);
         std::thread::Builder::new()
             .name("nftables".to_owned())
-            .spawn(move || run(writer, &of_thread))
+            .spawn(move || run(writer, &for_thread))
             .map_err(NetfilterError::Reach)?;
         Ok(Self(shared))
     }
@@ -149,7 +192,7 @@ impl NftFence {
             return Ok(());
         }
         state.spec = spec;
-        self.0.finish(state, WRITE_TIMEOUT)
+        self.0.write_and_wait(state, WRITE_TIMEOUT)
     }
 
     /// Queues the load balancing rules for the next write, so that they are in place when a lease starts.
@@ -164,8 +207,8 @@ impl NftFence {
     /// is disabled.
     pub(crate) fn flush(&self) -> Option<String> {
         let mut state = self.0.lock();
-        state.again = true;
-        match self.0.finish(state, WRITE_TIMEOUT) {
+        state.retry_balancer = true;
+        match self.0.write_and_wait(state, WRITE_TIMEOUT) {
             Ok(()) => self.0.lock().unbalanced.clone(),
             Err(error) => Some(error.to_string()),
         }
@@ -174,7 +217,10 @@ impl NftFence {
     /// The hook of the fence rules, if they are installed.
     pub(crate) fn fence_hook(&self) -> Option<FenceHook> {
         let state = self.0.lock();
-        state.fence_hook.filter(|_| state.failure.is_none())
+        if state.failure.is_some() {
+            return None;
+        }
+        state.fence_hook
     }
 
     pub(crate) fn get(&self, index: u32) -> Lease {
@@ -196,13 +242,16 @@ impl NftFence {
             self.queue(index, lease);
             return Ok(());
         }
+
         state.terms.insert(index, lease);
-        self.0.finish(state, LEASE_WRITE_TIMEOUT)
+        self.0.write_and_wait(state, LEASE_WRITE_TIMEOUT)
     }
 
     /// Ends leases in one transaction, and waits for the kernel.
     pub(crate) fn end_all(&self, indices: &[u32]) -> io::Result<()> {
-        let (mut state, now, mut count) = (self.0.lock(), boot_time(), 0);
+        let mut state = self.0.lock();
+        let now = boot_time();
+        let mut count = 0;
         for &index in indices {
             let lease = state.latest(index);
             if lease.until > now {
@@ -210,10 +259,12 @@ impl NftFence {
                 count += 1;
             }
         }
+
         if count == 0 {
             return Ok(());
         }
-        self.0.finish(state, WRITE_TIMEOUT.min(LEASE_WRITE_TIMEOUT + TIMEOUT_PER_LEASE * count))
+        let timeout = WRITE_TIMEOUT.min(LEASE_WRITE_TIMEOUT + TIMEOUT_PER_LEASE * count);
+        self.0.write_and_wait(state, timeout)
     }
 
     /// Starts or renews a lease without waiting, so that many share one transaction.
@@ -228,14 +279,14 @@ impl NftFence {
     pub(crate) fn close(&self) -> io::Result<()> {
         let mut state = self.0.lock();
         state.closing = true;
-        self.0.finish(state, WRITE_TIMEOUT)
+        self.0.write_and_wait(state, WRITE_TIMEOUT)
     }
 
     /// Closes the writer's socket, which owns the tables, so that another process can change them.
     pub(crate) fn release(&self) {
         let mut state = self.0.lock();
         state.releasing = true;
-        let _ = self.0.finish(state, WRITE_TIMEOUT);
+        let _ = self.0.write_and_wait(state, WRITE_TIMEOUT);
     }
 }
 
@@ -246,104 +297,105 @@ impl Shared {
     }
 
     /// Requests a write and waits for its result.
-    fn finish(&self, mut state: MutexGuard<'_, State>, timeout: Duration) -> io::Result<()> {
+    fn write_and_wait(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        timeout: Duration,
+    ) -> io::Result<()> {
         state.changes += 1;
         state.urgent = true;
         let number = state.changes;
         self.requested.notify_one();
-        let waiting = |state: &mut State| state.tried < number;
-        let waited = self.done.wait_timeout_while(state, timeout, waiting);
+
+        let waited = self.done.wait_timeout_while(state, timeout, |state| state.tried < number);
         let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+        if waited.timed_out() {
+            let text = format!("nftables update timed out after {timeout:?}");
+            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+        }
+
         match &state.failure {
-            _ if waited.timed_out() => {
-                let text = format!("nftables update timed out after {timeout:?}");
-                Err(io::Error::new(io::ErrorKind::TimedOut, text))
-            }
             Some(failure) => Err(failure.clone().into()),
             None => Ok(()),
         }
     }
 
     /// Waits for a requested change, or for a wall-clock step that invalidates the deadlines.
-    fn next(&self, ahead: u64) -> MutexGuard<'_, State> {
+    fn wait_for_change(&self, wall_offset: u64) -> MutexGuard<'_, State> {
         let mut state = self.lock();
         while state.changes == state.tried {
             let now = boot_time();
-            let ends = |lease: &Lease| lease.until != u64::MAX && lease.holds_at(now);
-            if !state.written.values().any(ends) {
+            let has_deadline = |lease: &Lease| lease.until != u64::MAX && lease.holds_at(now);
+            if !state.written.values().any(has_deadline) {
                 state = self.requested.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
-            let moved = ClockReading::now().wall_offset().wrapping_sub(ahead).cast_signed();
-            if moved.unsigned_abs() > CLOCK_STEP_THRESHOLD {
+
+            let step = ClockReading::now().wall_offset().wrapping_sub(wall_offset).cast_signed();
+            if step.unsigned_abs() > CLOCK_STEP_THRESHOLD {
                 break;
             }
+
             let waited = self.requested.wait_timeout(state, CLOCK_CHECK_INTERVAL);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         }
         state
     }
 }
 
 fn run(mut writer: Writer, shared: &Shared) {
-    let mut ahead = 0;
+    let mut wall_offset = 0;
     loop {
-        let mut state = shared.next(ahead);
+        let mut state = shared.wait_for_change(wall_offset);
         if !state.urgent {
             drop(state);
             std::thread::sleep(COALESCE_WINDOW);
             state = shared.lock();
         }
+
         if state.releasing {
             drop(writer);
             state.failure =
                 Some(Failure(io::ErrorKind::Other, "another agent has the rules".into()));
             state.tried = u64::MAX;
-            return shared.done.notify_all();
+            shared.done.notify_all();
+            return;
         }
 
         state.urgent = false;
-        let (spec, terms) = (state.spec.clone(), state.terms.clone());
+        let spec = state.spec.clone();
+        let terms = state.terms.clone();
         let balanced = state.balanced.clone();
         let ended = state.only_ended();
-        if std::mem::take(&mut state.again) {
+        if std::mem::take(&mut state.retry_balancer) {
             writer.refused = None;
         }
-        let (number, closing) = (state.changes, state.closing);
-        for (index, lease) in &terms {
-            let sent = state.sent.entry(*index).or_insert(*lease);
-            *sent = if lease.until > sent.until { *lease } else { *sent };
-        }
+        let number = state.changes;
+        let closing = state.closing;
+        state.mark_sent();
         drop(state);
-        let result = match ended {
-            _ if closing => writer.remove(),
-            Some(ended) if writer.end(&spec, &ended) => Ok(()),
-            _ => {
-                ahead = ClockReading::now().wall_offset();
-                writer.write(&spec, balanced.as_ref(), &terms)
-            }
+
+        let result = if closing {
+            writer.remove()
+        } else if let Some(ended) = ended
+            && writer.end(&spec, &ended)
+        {
+            Ok(())
+        } else {
+            wall_offset = ClockReading::now().wall_offset();
+            writer.write(&spec, balanced.as_ref(), &terms)
         };
+
         let mut state = shared.lock();
         state.unbalanced = writer.refused.as_ref().map(|(_, reason)| reason.clone());
         state.tried = number;
         match result {
-            Ok(()) => {
-                if state.failure.take().is_some() {
-                    info!("nftables lease updates have recovered");
-                }
-                state.written = if closing { Terms::new() } else { terms };
-                state.sent.clear();
-            }
-            Err(error) => {
-                if state.failure.is_none() {
-                    warn!(%error, "failed to update the nftables fence; VIP leases will expire at their deadline");
-                }
-                let kind = error.errno().map(|errno| io::Error::from_raw_os_error(errno).kind());
-                let kind = kind.unwrap_or(io::ErrorKind::Other);
-                state.failure = Some(Failure(kind, error.to_string()));
-            }
+            Ok(()) if closing => state.record_success(Terms::new()),
+            Ok(()) => state.record_success(terms),
+            Err(error) => state.record_failure(&error),
         }
         state.fence_hook = writer.built.as_ref().map(|(_, options)| options.fence_hook);
+
         shared.done.notify_all();
         if closing {
             return;
@@ -362,15 +414,15 @@ pub(crate) fn remove_leftovers(instance: &str) -> Result<bool, NetfilterError> {
 }
 
 fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, NetfilterError> {
-    let mut found = false;
+    let copy = copy_name(balance);
     let guard = guard::name(name);
     let trace = format!("{name}.{TRACE}");
     // Remove the load balancer first, and the fence last.
-    for table in [balance, &copy_name(balance), &guard, &trace]
-        .into_iter()
-        .flat_map(balance::tables)
-        .chain(rules::tables(name))
-    {
+    let names = [balance, &copy, &guard, &trace];
+    let tables = names.into_iter().flat_map(balance::tables).chain(rules::tables(name));
+
+    let mut found = false;
+    for table in tables {
         if filter.has(table)? {
             let mut batch = Batch::new();
             batch.delete_table(table);

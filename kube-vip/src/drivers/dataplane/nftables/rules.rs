@@ -74,14 +74,21 @@ impl ClockReading {
     }
 
     /// A lease's wall-clock deadline and remaining time; `None` if it has expired.
-    fn end(&self, lease: Lease) -> Option<(u64, Option<Duration>)> {
+    fn deadline(&self, lease: Lease) -> Option<(u64, Option<Duration>)> {
         if lease.until == u64::MAX {
             return Some((u64::MAX, None));
         }
-        let left = lease.until.checked_sub(self.boot).filter(|_| lease.holds_at(self.boot))?;
+        if !lease.holds_at(self.boot) {
+            return None;
+        }
+
+        let left = lease.until.checked_sub(self.boot)?;
         let lifetime = Duration::from_millis(left / 1_000_000);
         // nftables treats a zero timeout as infinite.
-        (!lifetime.is_zero()).then_some((self.wall.saturating_add(left), Some(lifetime)))
+        if lifetime.is_zero() {
+            return None;
+        }
+        Some((self.wall.saturating_add(left), Some(lifetime)))
     }
 }
 
@@ -105,11 +112,16 @@ impl Part<'_> {
 }
 
 pub(super) fn parts<'n>(name: &'n str, spec: &FenceSpec, fence_hook: FenceHook) -> Vec<Part<'n>> {
-    let part = |family, v4, v6| Part { table: Table { family, name }, v4, v6 };
+    let both = |family| Part { table: Table { family, name }, v4: true, v6: true };
+    if spec.tunnels {
+        return vec![both(Family::Ipv4), both(Family::Ipv6)];
+    }
+
     match fence_hook {
-        _ if spec.tunnels => vec![part(Family::Ipv4, true, true), part(Family::Ipv6, true, true)],
-        FenceHook::Egress => vec![part(Family::Device, true, true)],
-        FenceHook::Output => vec![part(Family::Arp, true, false), part(Family::Ipv6, false, true)],
+        FenceHook::Egress => vec![both(Family::Device)],
+        FenceHook::Output => {
+            vec![Part { v6: false, ..both(Family::Arp) }, Part { v4: false, ..both(Family::Ipv6) }]
+        }
     }
 }
 
@@ -132,25 +144,37 @@ pub(super) fn replace_all(
         begin(&mut batch, part, spec, owned);
         renew(&mut batch, part, spec, terms, Verdict::Accept, now);
     }
+
     // Add the base chains last, so that no packet sees an incomplete table.
     for part in parts(name, spec, fence_hook) {
-        let devices: Vec<&str> = spec.interfaces.keys().map(String::as_str).collect();
-        let hook = match part.table.family {
-            _ if spec.tunnels => Hook::OutputFirst,
-            Family::Device => Hook::Egress(&devices),
-            Family::Arp => Hook::ArpOutput,
-            Family::Ipv4 | Family::Ipv6 => Hook::Ipv6Output,
-        };
-        batch.add_chain(part.table, CLAIMS, Some(hook));
-        if spec.tunnels {
-            tunnels::add_rules(&mut batch, part.table, CLAIMS, spec);
-            continue;
-        }
-        for rule in claims(part.table.family) {
-            batch.add_rule(part.table, CLAIMS, &rule);
-        }
+        add_claims_chain(&mut batch, part.table, spec);
     }
     batch
+}
+
+fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
+    if spec.tunnels {
+        batch.add_chain(table, CLAIMS, Some(Hook::OutputFirst));
+        tunnels::add_rules(batch, table, CLAIMS, spec);
+        return;
+    }
+
+    let devices: Vec<&str> = spec.interfaces.keys().map(String::as_str).collect();
+    let hook = match table.family {
+        Family::Device => Hook::Egress(&devices),
+        Family::Arp => Hook::ArpOutput,
+        Family::Ipv4 | Family::Ipv6 => Hook::Ipv6Output,
+    };
+    batch.add_chain(table, CLAIMS, Some(hook));
+
+    for (v4, claim) in claims(table.family) {
+        let if_held = [Expression::Map(Register::One, held_map(v4))];
+        batch.add_rule(table, CLAIMS, &[&claim[..], &if_held].concat());
+
+        let is_vip = [Expression::In(Register::One, vip_set(v4))];
+        let discard = [Expression::Do(Verdict::Drop)];
+        batch.add_rule(table, CLAIMS, &[&claim[..], &is_vip, &UNLESS_EXPIRED, &discard].concat());
+    }
 }
 
 /// Updates only the lease deadlines.
@@ -175,30 +199,36 @@ pub(super) fn begin(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, owned: 
     batch.delete_table(table);
     batch.add_table(table, owned);
     expiry::add_set(batch, table);
+
     for v4 in part.versions() {
-        let [vips, held] = sets(v4);
         // `TYPE_IPADDR` and `TYPE_IP6ADDR` of nft.
         let (kind, length) = if v4 { (7, 4) } else { (8, 16) };
-        let set = Set { name: vips, kind, length, map: false, timeout: false };
+        let set = Set { name: vip_set(v4), kind, length, map: false, timeout: false };
         batch.add_set(table, set);
-        batch.add_set(table, Set { name: held, map: true, timeout: true, ..set });
+        batch.add_set(table, Set { name: held_map(v4), map: true, timeout: true, ..set });
     }
+
     for (vip, lease) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
-        batch.add_chain(table, &chain(*lease), None);
+        batch.add_chain(table, &lease_chain(*lease), None);
         let element = Element { key: &octets(vip), verdict: None, lifetime: None };
-        batch.add_element(table, sets(vip.is_ipv4())[0], element);
+        batch.add_element(table, vip_set(vip.is_ipv4()), element);
     }
 }
 
 const CLAIMS: &str = "claims";
 
-fn chain(lease: u32) -> String {
+fn lease_chain(lease: u32) -> String {
     format!("lease-{lease}")
 }
 
-/// The names of the set of all VIPs, and of the map from held VIPs to lease chains.
-pub(super) fn sets(v4: bool) -> [&'static str; 2] {
-    if v4 { ["vips4", "held4"] } else { ["vips6", "held6"] }
+/// The name of the set of all VIPs.
+pub(super) fn vip_set(v4: bool) -> &'static str {
+    if v4 { "vips4" } else { "vips6" }
+}
+
+/// The name of the map from held VIPs to lease chains.
+pub(super) fn held_map(v4: bool) -> &'static str {
+    if v4 { "held4" } else { "held6" }
 }
 
 /// Writes the held VIPs and their deadlines. `then` is the verdict while a lease is valid.
@@ -211,21 +241,27 @@ pub(super) fn renew(
     now: ClockReading,
 ) {
     use Expression::{Compare, Do, Load, NetworkOrder};
+
     let table = part.table;
     expiry::refresh(batch, table, spec.lifetime);
     for v4 in part.versions() {
-        batch.empty_set(table, sets(v4)[1]);
+        batch.empty_set(table, held_map(v4));
     }
+
     for (vip, lease) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
-        let (chain, key, held) = (chain(*lease), octets(vip), sets(vip.is_ipv4())[1]);
+        let chain = lease_chain(*lease);
         batch.empty_chain(table, &chain);
-        if let Some((end, lifetime)) = terms.get(lease).and_then(|lease| now.end(*lease)) {
+
+        if let Some((deadline, lifetime)) = terms.get(lease).and_then(|lease| now.deadline(*lease))
+        {
             let verdict = Some(Verdict::Goto(&chain));
-            batch.add_element(table, held, Element { key: &key, verdict, lifetime });
+            let element = Element { key: &octets(vip), verdict, lifetime };
+            batch.add_element(table, held_map(vip.is_ipv4()), element);
+
             let rule = [
                 Load(Meta::Time, Register::One),
                 NetworkOrder(Register::One),
-                Compare(Register::One, Comparison::Less, &end.to_be_bytes()),
+                Compare(Register::One, Comparison::Less, &deadline.to_be_bytes()),
                 Do(then),
             ];
             batch.add_rule(table, &chain, &rule);
@@ -238,45 +274,59 @@ pub(super) fn renew(
 pub(super) fn end(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, leases: &[u32]) {
     let has_ended = |lease| leases.binary_search(lease).is_ok();
     for (_, lease) in spec.vips.iter().filter(|(vip, lease)| part.has(vip) && has_ended(lease)) {
-        batch.empty_chain(part.table, &chain(*lease));
-        batch.add_rule(part.table, &chain(*lease), &[Expression::Do(Verdict::Drop)]);
+        batch.empty_chain(part.table, &lease_chain(*lease));
+        batch.add_rule(part.table, &lease_chain(*lease), &[Expression::Do(Verdict::Drop)]);
     }
 }
 
-/// The rules for packets that claim a VIP: by ARP sender address, or by ICMP source address, which covers neighbour
+/// The matches for packets that claim a VIP: by ARP sender address, or by ICMP source address, which covers neighbour
 /// discovery. Both the kernel (`ndisc_send_na` in net/ipv6/ndisc.c) and the agent advertise an address from that
 /// address. Offsets are relative to the network header; these packets have no extension headers.
-fn claims(family: Family) -> Vec<Vec<Expression<'static>>> {
-    use Expression::{Compare, Do, In, Load, Map, Packet};
+///
+/// Each match leaves the claimed address in the register, and comes with true if that is an IPv4 address.
+fn claims(family: Family) -> Vec<(bool, Vec<Expression<'static>>)> {
     const ICMP: &[u8] = &[1];
     const ICMPV6: &[u8] = &[58];
-    let at = |offset, length| Packet { offset, length, to: Register::One };
-    let is = |value| Compare(Register::One, Comparison::Equal, value);
-    let protocol = |ethertype| [Load(Meta::Protocol, Register::One), is(ethertype)];
-    let arp = [at(14, 4)];
-    // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
-    let not = |value| Compare(Register::One, Comparison::Different, value);
-    let icmp = [at(9, 1), is(ICMP), at(20, 2), not(&[8, 0]), at(20, 2), not(&[3, 4]), at(12, 4)];
+
+    let arp = [load(14, 4)];
+
+    let is_icmp = [load(9, 1), equals(ICMP)];
     // Later fragments have no ICMP header (RFC 791 §3.2).
-    let is_first = [at(6, 2), Expression::Mask(Register::One, &[0x1f, 0xff]), is(&[0, 0])];
-    let icmp = [&icmp[..2], &is_first, &icmp[2..]].concat();
-    let icmpv6 = [at(6, 1), is(ICMPV6), at(40, 1), not(&[128]), at(40, 1), not(&[2]), at(8, 16)];
-    // Each match leaves the claimed address in the register.
-    let speakers = match family {
+    let is_first = [load(6, 2), Expression::Mask(Register::One, &[0x1f, 0xff]), equals(&[0, 0])];
+    // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
+    let is_claim = [load(20, 2), differs(&[8, 0]), load(20, 2), differs(&[3, 4])];
+    let source = [load(12, 4)];
+    let icmp = [&is_icmp[..], &is_first, &is_claim, &source].concat();
+
+    let is_icmpv6 = [load(6, 1), equals(ICMPV6)];
+    let is_claim = [load(40, 1), differs(&[128]), load(40, 1), differs(&[2])];
+    let source = [load(8, 16)];
+    let icmpv6 = [&is_icmpv6[..], &is_claim, &source].concat();
+
+    match family {
         Family::Arp => vec![(true, arp.to_vec())],
         // The ARP table covers IPv4.
-        Family::Ipv4 | Family::Ipv6 => vec![(false, icmpv6.to_vec())],
+        Family::Ipv4 | Family::Ipv6 => vec![(false, icmpv6)],
         Family::Device => vec![
-            (true, [&protocol(&[0x08, 0x06])[..], &arp].concat()),
-            (true, [&protocol(&[0x08, 0x00])[..], &icmp].concat()),
-            (false, [&protocol(&[0x86, 0xdd])[..], &icmpv6].concat()),
+            (true, [&has_ethertype(&[0x08, 0x06])[..], &arp].concat()),
+            (true, [&has_ethertype(&[0x08, 0x00])[..], &icmp].concat()),
+            (false, [&has_ethertype(&[0x86, 0xdd])[..], &icmpv6].concat()),
         ],
-    };
-    let fence_rules = |(v4, speaker): (bool, Vec<_>)| {
-        let [vips, held] = sets(v4);
-        let silent =
-            [&[In(Register::One, vips)][..], &UNLESS_EXPIRED, &[Do(Verdict::Drop)]].concat();
-        [[&speaker[..], &[Map(Register::One, held)]].concat(), [&speaker[..], &silent].concat()]
-    };
-    speakers.into_iter().flat_map(fence_rules).collect()
+    }
+}
+
+fn load(offset: u32, length: u32) -> Expression<'static> {
+    Expression::Packet { offset, length, to: Register::One }
+}
+
+fn equals(value: &[u8]) -> Expression<'_> {
+    Expression::Compare(Register::One, Comparison::Equal, value)
+}
+
+fn differs(value: &[u8]) -> Expression<'_> {
+    Expression::Compare(Register::One, Comparison::Different, value)
+}
+
+fn has_ethertype(ethertype: &[u8]) -> [Expression<'_>; 2] {
+    [Expression::Load(Meta::Protocol, Register::One), equals(ethertype)]
 }

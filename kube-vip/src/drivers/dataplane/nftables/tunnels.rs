@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use kube_vip_common::lease::Lease;
 
-use super::rules::sets;
+use super::rules::held_map;
 use super::{FenceSpec, NftFence};
 use crate::config::Tunnel;
 use crate::linux::netfilter::{
@@ -41,6 +41,7 @@ impl TunnelFence {
             self.nft_fence.0.lock().terms.remove(port);
         }
         self.ports.clone_from(&ports);
+
         let nft_fence = self.nft_fence.clone();
         move || nft_fence.set_vips(FenceSpec { vips: ports, tunnels: true, ..FenceSpec::default() })
     }
@@ -76,20 +77,23 @@ fn name(instance: &str) -> String {
 
 pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, spec: &FenceSpec) {
     use Expression::{Compare, Do, Load, Map, Put, Segment};
+    use Register::One;
     const UDP: [u8; 1] = [17];
-    let (one, mark) = (Register::One, Tunnel::MARK.to_ne_bytes());
+
+    let mark = Tunnel::MARK.to_ne_bytes();
     for (vip, port) in &spec.vips {
-        let (port, address) = ((*port as u16).to_be_bytes(), octets(vip));
-        let is = |value| Compare(one, Comparison::Equal, value);
+        let port = (*port as u16).to_be_bytes();
+        let address = octets(vip);
         let encrypted = [
-            Load(Meta::Mark, one),
-            is(&mark),
-            Load(Meta::Transport, one),
-            is(&UDP),
-            Segment { offset: 0, length: 2, to: one },
-            is(&port),
+            Load(Meta::Mark, One),
+            Compare(One, Comparison::Equal, &mark),
+            Load(Meta::Transport, One),
+            Compare(One, Comparison::Equal, &UDP),
+            Segment { offset: 0, length: 2, to: One },
+            Compare(One, Comparison::Equal, &port),
         ];
-        let held = [Put(one, &address), Map(one, sets(vip.is_ipv4())[1])];
+        let held = [Put(One, &address), Map(One, held_map(vip.is_ipv4()))];
+
         batch.add_rule(table, chain, &[&encrypted[..], &held].concat());
         batch.add_rule(table, chain, &[&encrypted[..], &[Do(Verdict::Drop)]].concat());
     }

@@ -16,22 +16,29 @@ pub(crate) struct Untranslated(BTreeSet<IpAddr>);
 impl Untranslated {
     /// Deletes unreplied conntrack entries without NAT for newly balanced VIPs.
     pub(crate) fn delete_entries(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
-        let is_here =
-            |vip: &IpAddr| desired.vips.get(vip).is_some_and(|it| it.held || it.grant.is_some());
-        let here: BTreeSet<IpAddr> =
-            desired.frontends.keys().map(|port| port.0).filter(is_here).collect();
-        let ports =
-            desired.frontends.keys().filter(|it| here.contains(&it.0) && !self.0.contains(&it.0));
-        let ports: BTreeSet<(SocketAddr, u8)> =
-            ports.map(|&(vip, port, protocol)| ((vip, port).into(), protocol as u8)).collect();
-        if !ports.is_empty() {
-            Filter::open()?.delete_connections(|it| {
-                !it.is_replied
-                    && it.server == it.target
-                    && ports.contains(&(it.target, it.protocol))
+        let mut balanced = BTreeSet::new();
+        let mut new_ports = BTreeSet::new();
+        for &(address, port, protocol) in desired.frontends.keys() {
+            let is_balanced =
+                desired.vips.get(&address).is_some_and(|vip| vip.held || vip.grant.is_some());
+            if !is_balanced {
+                continue;
+            }
+            balanced.insert(address);
+            if !self.0.contains(&address) {
+                new_ports.insert((SocketAddr::new(address, port), protocol as u8));
+            }
+        }
+
+        if !new_ports.is_empty() {
+            Filter::open()?.delete_connections(|connection| {
+                !connection.is_replied
+                    && connection.server == connection.target
+                    && new_ports.contains(&(connection.target, connection.protocol))
             })?;
         }
-        self.0 = here;
+
+        self.0 = balanced;
         Ok(())
     }
 }

@@ -41,17 +41,20 @@ impl Writer {
         let Some((_, options)) = self.built.as_ref().filter(|(built, _)| built == spec) else {
             return false;
         };
+
         let mut batch = Batch::new();
         for part in rules::parts(&self.name, spec, options.fence_hook) {
             rules::end(&mut batch, part, spec, leases);
         }
-        if let Some(spec) = self.balanced.as_ref().map(|it| it.restrict(spec)) {
+        if let Some(balanced) = &self.balanced {
+            let spec = balanced.restrict(spec);
             for part in balance::parts(&self.balance) {
                 rules::end(&mut batch, part, &spec, leases);
             }
         }
-        spec.vips.values().any(|it| leases.binary_search(it).is_ok())
-            && self.filter.change(batch).is_ok()
+
+        let has_any = spec.vips.values().any(|lease| leases.binary_search(lease).is_ok());
+        has_any && self.filter.change(batch).is_ok()
     }
 
     pub(super) fn write(
@@ -63,6 +66,7 @@ impl Writer {
         let now = ClockReading::now();
         let refused = self.refused.as_ref().map(|(refused, _)| refused);
         let balanced = balanced.filter(|balanced| refused != Some(balanced));
+
         if let Some((built, options)) = &self.built
             && built == spec
         {
@@ -74,21 +78,22 @@ impl Writer {
                 return Ok(());
             }
         }
-        self.fence(spec, terms, now)?;
+
+        self.replace_fence(spec, terms, now)?;
+
         // Use a separate transaction, so that rejected load balancing rules cannot break the fence.
         self.balanced = None;
-        if let Some(wanted) = balanced {
-            let mut batch = Batch::new();
-            self.add_balancer(&mut batch, spec, balanced, terms, now);
+        let Some(wanted) = balanced else { return Ok(()) };
+        let mut batch = Batch::new();
+        self.add_balancer(&mut batch, spec, balanced, terms, now);
 
-            let mut result = self.filter.change(batch);
-            if result.as_ref().is_err_and(|error| error.errno() == Some(libc::EMSGSIZE)) {
-                result = self.write_balancer_in_parts(spec, wanted, terms, now);
-            }
-            match result {
-                Ok(()) => self.balanced = Some(Arc::clone(wanted)),
-                Err(error) => self.refused = Some((Arc::clone(wanted), self.explain(&error))),
-            }
+        let mut result = self.filter.change(batch);
+        if result.as_ref().is_err_and(|error| error.errno() == Some(libc::EMSGSIZE)) {
+            result = self.write_balancer_in_parts(spec, wanted, terms, now);
+        }
+        match result {
+            Ok(()) => self.balanced = Some(Arc::clone(wanted)),
+            Err(error) => self.refused = Some((Arc::clone(wanted), self.explain(&error))),
         }
         Ok(())
     }
@@ -103,6 +108,7 @@ impl Writer {
         now: ClockReading,
     ) -> Result<(), NetfilterError> {
         let copy = copy_name(&self.balance);
+
         let mut batch = Batch::new();
         balance::replace_all(
             &mut batch,
@@ -131,7 +137,7 @@ impl Writer {
     }
 
     /// Replaces the fence tables, using the best options that the kernel supports.
-    fn fence(
+    fn replace_fence(
         &mut self,
         spec: &FenceSpec,
         terms: &Terms,
@@ -139,15 +145,16 @@ impl Writer {
     ) -> Result<(), NetfilterError> {
         // Try the known options first: the tables may merely have been removed by `nft flush ruleset`.
         let known = self.built.take().map(|(_, options)| options);
-        let ways = if is_hook_forced("output") {
+        let hooks = if is_hook_forced("output") {
             &[FenceHook::Output][..]
         } else {
             &[FenceHook::Egress, FenceHook::Output]
         };
-        let all = ways.iter().flat_map(|fence_hook| {
+        let all = hooks.iter().flat_map(|fence_hook| {
             [true, false].map(|owned| FenceOptions { fence_hook: *fence_hook, owned })
         });
-        let mut first = None;
+
+        let mut first_error = None;
         for options in known.into_iter().chain(all) {
             let batch = rules::replace_all(&self.name, spec, terms, options, now);
             match self.filter.change(batch) {
@@ -155,10 +162,12 @@ impl Writer {
                     self.built = Some((spec.clone(), options));
                     return Ok(());
                 }
-                Err(error) => drop(first.get_or_insert(error)),
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                }
             }
         }
-        first.map_or(Ok(()), Err)
+        first_error.map_or(Ok(()), Err)
     }
 
     /// Adds the load balancing rules to the batch, or only their deadlines if the rules are unchanged.
@@ -171,23 +180,24 @@ impl Writer {
         now: ClockReading,
     ) {
         let Some(wanted) = balanced else { return };
-        let known = self.balanced.as_ref() == Some(wanted);
+        let is_unchanged = self.balanced.as_ref() == Some(wanted);
         let owned = self.built.as_ref().is_some_and(|(_, options)| options.owned);
+
         let guard = guard::name(&self.name);
-        if self.balanced.as_ref().is_none_or(|old| !known && old.guard != wanted.guard) {
+        if self.balanced.as_ref().is_none_or(|old| !is_unchanged && old.guard != wanted.guard) {
             wanted.guard.write(batch, &guard, owned);
         }
         wanted.guard.refresh(batch, &guard, spec.lifetime);
+
         let spec = &wanted.restrict(spec);
-        match (wanted.is_empty(), known) {
-            (true, true) => {}
-            (true, false) => balance::remove(batch, &self.balance),
-            (false, true) => {
-                balance::write_deadlines(batch, &self.balance, (wanted, spec), terms, now);
+        if wanted.is_empty() {
+            if !is_unchanged {
+                balance::remove(batch, &self.balance);
             }
-            (false, false) => {
-                balance::replace_all(batch, &self.balance, (wanted, spec), terms, owned, now);
-            }
+        } else if is_unchanged {
+            balance::write_deadlines(batch, &self.balance, (wanted, spec), terms, now);
+        } else {
+            balance::replace_all(batch, &self.balance, (wanted, spec), terms, owned, now);
         }
     }
 

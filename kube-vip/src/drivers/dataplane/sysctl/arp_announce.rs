@@ -20,11 +20,13 @@ impl Sysctls {
         has_macvlans: bool,
     ) -> Option<String> {
         let all = read(&Path::new(IPV4).join("all/arp_announce"));
-        if uplinks.len() < 2 && !has_macvlans || all.as_deref() == Some(TARGET_SUBNET) {
+        let has_several_links = uplinks.len() >= 2 || has_macvlans;
+        if !has_several_links || all.as_deref() == Some(TARGET_SUBNET) {
             return None;
         }
-        let paths = uplinks.iter().map(|uplink| Path::new(IPV4).join(uplink).join("arp_announce"));
-        for path in paths {
+
+        for uplink in uplinks {
+            let path = Path::new(IPV4).join(uplink).join("arp_announce");
             if read(&path).is_none_or(|value| value == TARGET_SUBNET) {
                 continue;
             }

@@ -16,7 +16,8 @@ impl Sysctls {
     /// Makes each interface answer only for its own addresses. Unnumbered interfaces depend on answering for others.
     pub(crate) fn confine_arp(&mut self, links: &BTreeMap<String, Link>) -> Option<String> {
         let numbered = links.iter().filter(|(name, link)| {
-            *name != "lo" && link.addresses.iter().any(|it| it.addr().is_ipv4() && is_network(it))
+            *name != "lo"
+                && link.addresses.iter().any(|net| net.addr().is_ipv4() && is_network(net))
         });
         self.set_arp_ignore(numbered.map(|(name, _)| name))
     }
@@ -32,6 +33,7 @@ impl Sysctls {
             if read(&path).as_deref() != Some("0") {
                 continue;
             }
+
             if let Err(error) = self.set(&path, RECEIVING_INTERFACE) {
                 return Some(format!(
                     "{error}, or {interface} answers ARP for VIPs and their traffic bypasses \

@@ -17,15 +17,15 @@ impl Sysctls {
         [v4, v6]: [bool; 2],
         interfaces: &[&String],
     ) -> IpForwarding {
-        let of = |root: &str, switch: &str| -> Vec<PathBuf> {
-            interfaces.iter().map(|name| Path::new(root).join(name).join(switch)).collect()
-        };
-        let forwarding = IpForwarding {
-            v4: v4.then(|| self.switch_on(of(IPV4, "forwarding"))).and_then(Result::err),
-            v6: v6
-                .then(|| self.enable_ipv6_forwarding(of(IPV6, "force_forwarding")))
-                .and_then(Result::err),
-        };
+        let mut forwarding = IpForwarding { v4: None, v6: None };
+        if v4 {
+            forwarding.v4 = self.switch_on(paths(IPV4, interfaces, "forwarding")).err();
+        }
+        if v6 {
+            let by_interface = paths(IPV6, interfaces, "force_forwarding");
+            forwarding.v6 = self.enable_ipv6_forwarding(by_interface).err();
+        }
+
         // Traced connections arrive on `lo`, and must meet the same forward chains. Clients do not depend on this.
         let loopback = Path::new(IPV4).join("lo/forwarding");
         if v4 && forwarding.v4.is_none() && !is_on(&loopback) {
@@ -43,9 +43,9 @@ impl Sysctls {
         if by_interface.iter().all(|path| path.exists()) {
             return self.switch_on(by_interface);
         }
+
         let routes = fs::read_to_string("/proc/net/ipv6_route").unwrap_or_default();
-        let accepts = |interface: &str| read(&Path::new(IPV6).join(interface).join("accept_ra"));
-        match ra_route_at_risk(&routes, accepts) {
+        match ra_route_at_risk(&routes, read_accept_ra) {
             Some(interface) => Err(format!(
                 "net.ipv6.conf.all.forwarding is 0, and enabling it would remove the default \
                  route learned from router advertisements: set \
@@ -64,6 +64,15 @@ impl Sysctls {
     }
 }
 
+/// The path of a sysctl for each interface.
+fn paths(root: &str, interfaces: &[&String], sysctl: &str) -> Vec<PathBuf> {
+    interfaces.iter().map(|name| Path::new(root).join(name).join(sysctl)).collect()
+}
+
+fn read_accept_ra(interface: &str) -> Option<String> {
+    read(&Path::new(IPV6).join(interface).join("accept_ra"))
+}
+
 fn is_on(path: &Path) -> bool {
     read(path).is_some_and(|value| value != "0")
 }
@@ -73,6 +82,7 @@ fn is_on(path: &Path) -> bool {
 fn ra_route_at_risk(routes: &str, accept_ra: impl Fn(&str) -> Option<String>) -> Option<&str> {
     /// `RTF_DEFAULT` and `RTF_ADDRCONF`.
     const LEARNT: u32 = 0x0001_0000 | 0x0004_0000;
+
     routes.lines().find_map(|line| {
         let fields: Vec<_> = line.split_whitespace().collect();
         let flags = fields.get(8).and_then(|flags| u32::from_str_radix(flags, 16).ok())?;

@@ -28,6 +28,7 @@ impl Sysctls {
     pub(crate) fn new(run_dir: &Path, instance: &str) -> Self {
         let record = run_dir.join(format!("{instance}.forwarding"));
         let text = fs::read_to_string(&record).unwrap_or_default();
+
         let lines = text.lines().filter_map(|line| line.rsplit_once(' '));
         let changed = lines.map(|(path, old)| (PathBuf::from(path), old.to_owned()));
         // Validate the file, because other users may be able to write it and this process is privileged.
@@ -38,24 +39,24 @@ impl Sysctls {
 
     /// Restores the original values, and returns a message for each.
     pub(crate) fn close(&mut self) -> Vec<String> {
-        let mut done = Vec::new();
+        let mut messages = Vec::new();
         for (path, old) in std::mem::take(&mut self.changed) {
             // Skip sysctls that are unchanged or whose interface is gone.
-            let Some(now) = read(&path).filter(|now| *now != old) else { continue };
+            let Some(current) = read(&path).filter(|current| *current != old) else { continue };
             match write(&path, &old) {
-                Ok(()) => done.push(format!("restored {} to {old}", name(&path))),
+                Ok(()) => messages.push(format!("restored {} to {old}", name(&path))),
                 Err(error) => {
-                    warn!(sysctl = %name(&path), value = %now, %error, "failed to restore a sysctl");
+                    warn!(sysctl = %name(&path), value = %current, %error, "failed to restore a sysctl");
                 }
             }
         }
-        match fs::remove_file(&self.record) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                warn!(path = %self.record.display(), %error, "failed to remove the sysctl state file");
-            }
-            _ => {}
+
+        if let Err(error) = fs::remove_file(&self.record)
+            && error.kind() != ErrorKind::NotFound
+        {
+            warn!(path = %self.record.display(), %error, "failed to remove the sysctl state file");
         }
-        done
+        messages
     }
 
     /// Sets a sysctl, after saving its original value to the state file.
@@ -64,14 +65,9 @@ impl Sysctls {
         let old = read(path).unwrap_or_else(|| "0".to_owned());
         // Keep the original value that a previous agent recorded.
         self.changed.entry(path.to_owned()).or_insert_with(|| old.clone());
-        let line = |(path, old): (&PathBuf, &String)| format!("{} {old}\n", path.display());
-        let text: String = self.changed.iter().map(line).collect();
+
         // Save first, so that the value can be restored after a crash.
-        let written = run_dir::open(&self.record).and_then(|mut file| {
-            file.set_len(0)?;
-            file.write_all(text.as_bytes())
-        });
-        if let Err(error) = written {
+        if let Err(error) = self.save() {
             warn!(
                 path = %self.record.display(),
                 sysctl = %name,
@@ -80,6 +76,7 @@ impl Sysctls {
                 "failed to save a sysctl's original value; it will not be restored if the agent is killed"
             );
         }
+
         if let Err(error) = write(path, value) {
             self.changed.remove(path);
             return Err(format!(
@@ -87,6 +84,14 @@ impl Sysctls {
             ));
         }
         Ok(())
+    }
+
+    fn save(&self) -> io::Result<()> {
+        let text: String =
+            self.changed.iter().map(|(path, old)| format!("{} {old}\n", path.display())).collect();
+        let mut file = run_dir::open(&self.record)?;
+        file.set_len(0)?;
+        file.write_all(text.as_bytes())
     }
 }
 
@@ -96,26 +101,21 @@ pub(crate) fn read(path: &Path) -> Option<String> {
 }
 
 fn write(path: &Path, value: &str) -> io::Result<()> {
-    let error = match fs::write(path, value) {
-        Ok(()) => return Ok(()),
-        Err(error) => error,
-    };
-    let by_netlink = || {
-        let (interface, parameter) = path.strip_prefix(IPV4).ok()?.to_str()?.split_once('/')?;
-        let (_, number) = BY_NETLINK.into_iter().find(|(known, _)| *known == parameter)?;
-        let interface = if_nametoindex(interface).ok()?;
-        Some(set_ipv4_parameter(interface, number, value.parse().ok()?))
-    };
-    match by_netlink() {
-        Some(Ok(())) => Ok(()),
-        _ => Err(error),
-    }
+    let Err(error) = fs::write(path, value) else { return Ok(()) };
+    if write_by_netlink(path, value).is_some() { Ok(()) } else { Err(error) }
+}
+
+/// Returns `None` if netlink cannot set the sysctl, or fails to.
+fn write_by_netlink(path: &Path, value: &str) -> Option<()> {
+    let (interface, parameter) = path.strip_prefix(IPV4).ok()?.to_str()?.split_once('/')?;
+    let (_, number) = BY_NETLINK.into_iter().find(|(known, _)| *known == parameter)?;
+    let interface = if_nametoindex(interface).ok()?;
+    set_ipv4_parameter(interface, number, value.parse().ok()?).ok()
 }
 
 /// Whether the path is inside `/proc/sys/net`.
 fn is_parameter(path: &Path) -> bool {
-    let leads_on = |part| !matches!(part, Component::ParentDir);
-    path.starts_with("/proc/sys/net") && path.components().all(leads_on)
+    path.starts_with("/proc/sys/net") && path.components().all(|part| part != Component::ParentDir)
 }
 
 /// Converts a path under `/proc/sys` to its dotted sysctl name.
