@@ -68,27 +68,36 @@ struct History {
 impl Authority {
     /// Updates the history from a new data plane state.
     pub(super) fn observe(&mut self, snapshot: &Arc<MapSnapshot>) {
-        let (before, now) =
-            (std::mem::replace(&mut self.snapshot, Arc::clone(snapshot)), Instant::now());
+        let before = std::mem::replace(&mut self.snapshot, Arc::clone(snapshot));
+        let now = Instant::now();
+
         self.former_owners.retain(|_, owners| {
             owners.retain(|(_, until)| now - *until < FORMER_OWNER_GRACE);
             !owners.is_empty()
         });
         self.owned.retain(|_, since| now - *since < TAKEOVER_GRACE);
+
         for Change { key: vip, .. } in before.vips.changes(&snapshot.vips) {
-            if let Some(owner) = before.owner(vip).filter(|it| snapshot.owner(vip) != Some(*it)) {
+            if let Some(owner) = before.owner(vip)
+                && snapshot.owner(vip) != Some(owner)
+            {
                 self.former_owners.entry(*vip).or_default().push((owner, now));
             }
-            match (before.owns(vip), snapshot.owns(vip)) {
-                (false, true) => self.owned.insert(*vip, now),
-                (true, false) => self.owned.remove(vip),
-                _ => None,
-            };
+
+            let was_owned = before.owns(vip);
+            let is_owned = snapshot.owns(vip);
+            if is_owned && !was_owned {
+                self.owned.insert(*vip, now);
+            } else if was_owned && !is_owned {
+                self.owned.remove(vip);
+            }
         }
+
         for Change { key: port, new, .. } in before.frontends.changes(&snapshot.frontends) {
-            match new {
-                Some(balanced) => self.observe_frontend(*port, &balanced.frontend),
-                None => drop(self.frontends.remove(port)),
+            if let Some(balanced) = new {
+                self.observe_frontend(*port, &balanced.frontend);
+            } else {
+                self.frontends.remove(port);
             }
         }
         if snapshot.frontends.len() > 2 * before.frontends.len() {
@@ -98,49 +107,70 @@ impl Authority {
 
     /// Records the current backends of one frontend.
     fn observe_frontend(&mut self, port: TransportAddr, frontend: &Arc<Frontend>) {
-        let history = self.frontends.entry(port);
-        history.and_modify(|it| it.advance(frontend, &self.snapshot)).or_insert_with(|| History {
+        if let Some(history) = self.frontends.get_mut(&port) {
+            history.advance(frontend, &self.snapshot);
+            return;
+        }
+
+        let history = History {
             since: Instant::now(),
             present: Arc::clone(frontend),
             removed: VecDeque::new(),
             former_hosts: BTreeSet::new(),
-        });
+        };
+        self.frontends.insert(port, history);
     }
 
     /// Whether a host has a role.
     pub(super) fn grants(&self, host: Symbol, role: Role) -> bool {
         match role {
-            Role::Translator(port, server) => self.frontends.get(&port).is_some_and(|history| {
-                // Accept any backend from an owner, whose configuration may be newer or older than this host's.
-                if self.is_recent_owner(host, port.0) {
-                    return true;
-                }
-                // The watch may have missed a short-lived owner. This host's own records are never overwritten.
-                let is_new =
-                    self.owned.get(&port.0).is_some_and(|it| it.elapsed() < TAKEOVER_GRACE);
-                is_new && history.had_backend(server)
-            }),
-            // The owner also sends corrections, for slots that map to hosts without an agent.
-            Role::FrontendHost(port) => self.frontends.get(&port).is_some_and(|history| {
-                self.is_recent_owner(host, port.0) || history.had_host(host)
-            }),
-            Role::BackendHost(port, server) => self.frontends.get(&port).is_some_and(|history| {
-                match backends(&history.present).find(|(address, _)| *address == server) {
-                    Some((_, Some(node))) => node == host,
-                    // The owner may have an address that the configuration does not name.
-                    Some((_, None)) => self.is_recent_owner(host, port.0),
-                    None => history.removed.contains(&server) && history.had_host(host),
-                }
-            }),
+            Role::Translator(port, server) => self.is_translator(host, port, server),
+            Role::FrontendHost(port) => self.is_frontend_host(host, port),
+            Role::BackendHost(port, server) => self.is_backend_host(host, port, server),
             Role::Owner => self.snapshot.is_owner(host),
+        }
+    }
+
+    fn is_translator(&self, host: Symbol, port: TransportAddr, server: SocketAddr) -> bool {
+        let Some(history) = self.frontends.get(&port) else { return false };
+        let (vip, ..) = port;
+
+        // Accept any backend from an owner, whose configuration may be newer or older than this host's.
+        if self.is_recent_owner(host, vip) {
+            return true;
+        }
+
+        // The watch may have missed a short-lived owner. This host's own records are never overwritten.
+        let is_new = self.owned.get(&vip).is_some_and(|since| since.elapsed() < TAKEOVER_GRACE);
+        is_new && history.had_backend(server)
+    }
+
+    fn is_frontend_host(&self, host: Symbol, port: TransportAddr) -> bool {
+        let Some(history) = self.frontends.get(&port) else { return false };
+        let (vip, ..) = port;
+        // The owner also sends corrections, for slots that map to hosts without an agent.
+        self.is_recent_owner(host, vip) || history.had_host(host)
+    }
+
+    fn is_backend_host(&self, host: Symbol, port: TransportAddr, server: SocketAddr) -> bool {
+        let Some(history) = self.frontends.get(&port) else { return false };
+        let (vip, ..) = port;
+        match backends(&history.present).find(|(address, _)| *address == server) {
+            Some((_, Some(node))) => node == host,
+            // The owner may have an address that the configuration does not name.
+            Some((_, None)) => self.is_recent_owner(host, vip),
+            None => history.removed.contains(&server) && history.had_host(host),
         }
     }
 
     /// Whether a host owns a VIP, or lost it so recently that it may still be replicating flows.
     fn is_recent_owner(&self, host: Symbol, vip: IpAddr) -> bool {
-        let mut former = self.former_owners.get(&vip).into_iter().flatten();
-        self.snapshot.owner(&vip) == Some(host)
-            || former.any(|(owner, until)| *owner == host && until.elapsed() < FORMER_OWNER_GRACE)
+        if self.snapshot.owner(&vip) == Some(host) {
+            return true;
+        }
+
+        let Some(former) = self.former_owners.get(&vip) else { return false };
+        former.iter().any(|(owner, until)| *owner == host && until.elapsed() < FORMER_OWNER_GRACE)
     }
 
     /// Whether a connection of this age began before this agent first saw its frontend.
@@ -162,10 +192,12 @@ impl History {
 
         let staying: HashSet<_> = backends(next).collect();
         let room = backends(&before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
-        for (server, host) in backends(&before).filter(|it| !staying.contains(it)) {
+        for (server, host) in backends(&before).filter(|backend| !staying.contains(backend)) {
             self.removed.truncate(room - 1);
             self.removed.push_front(server);
-            self.former_hosts.extend(host);
+            if let Some(host) = host {
+                self.former_hosts.insert(host);
+            }
         }
     }
 
@@ -175,8 +207,8 @@ impl History {
     }
 
     fn had_host(&self, host: Symbol) -> bool {
-        let present = backends(&self.present).filter_map(|(_, node)| node);
-        present.chain(self.former_hosts.iter().copied()).any(|node| node == host)
+        backends(&self.present).any(|(_, node)| node == Some(host))
+            || self.former_hosts.contains(&host)
     }
 }
 
@@ -184,10 +216,10 @@ impl History {
 /// [`Frontend::served_by`] builds.
 fn backends(frontend: &Frontend) -> impl Iterator<Item = (SocketAddr, Option<Symbol>)> {
     let pods = frontend.pods.iter().flat_map(|pods| {
-        pods.balancer.backends.iter().filter(move |it| it.address.is_ipv4() == pods.v4)
+        pods.balancer.backends.iter().filter(move |pod| pod.address.is_ipv4() == pods.v4)
     });
-    let pods = pods.map(|it| (SocketAddr::new(it.address, it.port), it.node));
-    frontend.backends.iter().map(|(address, it)| (*address, it.node)).chain(pods)
+    let pods = pods.map(|pod| (SocketAddr::new(pod.address, pod.port), pod.node));
+    frontend.backends.iter().map(|(address, backend)| (*address, backend.node)).chain(pods)
 }
 
 #[cfg(test)]

@@ -42,13 +42,15 @@ impl Bulletin {
     /// Sends `body` to all peers. A slow one gets only the latest.
     pub(crate) fn send(&mut self, body: Vec<u8>) {
         let hosts = self.messenger.borrow().as_ref().map(Messenger::hosts).unwrap_or_default();
-        let departed = self.senders.extract_if(.., |node, _| !hosts.contains_key(node));
-        departed.for_each(|(_, sender)| sender.abort());
+        for (_, sender) in self.senders.extract_if(.., |node, _| !hosts.contains_key(node)) {
+            sender.abort();
+        }
         for node in hosts.into_keys() {
             self.senders.entry(node).or_insert_with(|| {
                 tokio::spawn(send_to(node, self.messenger.clone(), self.latest.subscribe()))
             });
         }
+
         self.latest.send_replace(Message::Bulletin(body).encode());
     }
 
@@ -68,7 +70,10 @@ async fn send_to(
         let message = latest.borrow_and_update().clone();
         let response = messenger.send(node, message, TIMEOUT).await.unwrap_or_default();
         drop(messenger);
-        if Response::decode(&response).is_some_and(|it| it.outcome == Outcome::Unsupported) {
+
+        if Response::decode(&response)
+            .is_some_and(|response| response.outcome == Outcome::Unsupported)
+        {
             sleep(UNSUPPORTED_PAUSE).await;
         }
     }

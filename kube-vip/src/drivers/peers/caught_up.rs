@@ -27,17 +27,18 @@ impl CaughtUp {
     }
 
     /// Records a greeting from a peer.
-    pub(super) fn record_greeting(&self, by: &str) {
+    pub(super) fn record_greeting(&self, peer: &str) {
         let mut greetings = self.greetings();
-        match greetings.get_mut(by) {
-            Some(count) => *count = count.saturating_add(1),
-            None => drop(greetings.insert(by.to_owned(), 1)),
+        if let Some(count) = greetings.get_mut(peer) {
+            *count = count.saturating_add(1);
+        } else {
+            greetings.insert(peer.to_owned(), 1);
         }
     }
 
     /// Resets a peer's count after its message was rejected, which restarts the sync.
-    pub(super) fn refused(&self, by: &str) {
-        self.greetings().remove(by);
+    pub(super) fn refused(&self, peer: &str) {
+        self.greetings().remove(peer);
     }
 
     /// Whether the initial sync from any of `hosts` is still pending.

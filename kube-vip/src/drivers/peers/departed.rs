@@ -6,7 +6,7 @@ use std::time::Duration;
 use kube_vip_common::filter::{Bit, Filter};
 use tokio::time::Instant;
 
-use crate::config::{Protocol, TransportAddr};
+use crate::config::Protocol;
 use crate::drivers::dataplane::MapSnapshot;
 
 /// For this long after startup, any new frontend may have flows from a previous agent.
@@ -35,27 +35,31 @@ impl Departed {
 
     /// Records removed frontends, and returns the scans that the change requires.
     pub(super) fn record_changes(&mut self, before: &MapSnapshot, now: &MapSnapshot) -> Effects {
-        let bit = |(address, port, _): &TransportAddr| Bit::of_ip(*address).with_port(*port);
-        let (mut returns, mut strays) = (self.began.elapsed() < STARTUP_GRACE, false);
+        let mut may_have_flows = self.began.elapsed() < STARTUP_GRACE;
+        let mut strays = false;
         for change in before.frontends.changes(&now.frontends) {
+            let (address, port, protocol) = *change.key;
+            let bit = Bit::of_ip(address).with_port(port);
             match (change.old, change.new) {
                 (Some(_), Some(_)) => strays = true,
-                (Some(_), None) => bit(change.key).set(&mut self.ports),
+                (Some(_), None) => bit.set(&mut self.ports),
                 (None, _) => {
-                    returns |= bit(change.key).is_set(&self.ports);
+                    may_have_flows |= bit.is_set(&self.ports);
                     // This starts the periodic scans for its sessions.
-                    strays |= change.key.2 == Protocol::Udp;
+                    strays |= protocol == Protocol::Udp;
                 }
             }
         }
+
         let mut takeover = false;
         for change in before.vips.changes(&now.vips) {
             let is_taken = now.owns(change.key) && !before.owns(change.key);
-            takeover |= is_taken && (returns || change.old.is_some());
+            takeover |= is_taken && (may_have_flows || change.old.is_some());
             strays |= change.old.zip(change.new).is_some_and(|(old, new)| old.owner != new.owner);
         }
-        let has_other_hosts = (&before.nodes, &before.names) != (&now.nodes, &now.names);
-        Effects { strays: strays || returns || has_other_hosts, takeover }
+
+        let has_other_hosts = before.nodes != now.nodes || before.names != now.names;
+        Effects { strays: strays || may_have_flows || has_other_hosts, takeover }
     }
 }
 

@@ -91,25 +91,27 @@ impl Discovery {
             mesh = self.listen(keys.as_ref(), &receiver, &last_error) => mesh,
             _ = &mut ended => return,
         };
-        let mut card = self.annotation(&mesh, claim_key.clone());
-        let (server, nodes) = (self.server.clone(), self.nodes.clone());
+
+        let mut published = self.annotation(&mesh, claim_key.clone());
+        let server = self.server.clone();
+        let nodes = self.nodes.clone();
         let annotation =
-            Annotation::start(server, &self.node, (self.key, &card), nodes, last_error);
+            Annotation::start(server, &self.node, (self.key, &published), nodes, last_error);
+
         loop {
             let known = self.nodes.borrow_and_update().clone().unwrap_or_default();
             let current = self.annotation(&mesh, claim_key.clone());
-            if current != card {
-                card.clone_from(&current);
+            if current != published {
+                published.clone_from(&current);
                 annotation.set(current);
             }
 
             // The key identifies this agent, whichever of its addresses the API shows.
-            let shown = known.get(&self.node).and_then(|it| it.peers.get(self.key));
-            let is_own = |text: &&String| {
-                serde_json::from_str(text).is_ok_and(|it: PeerAnnotation| it.key == mesh.key())
-            };
-            mesh.know(self.discovered_peers(&known, shown.filter(is_own).unwrap_or(&card)));
+            let shown = known.get(&self.node).and_then(|node| node.peers.get(self.key));
+            let own = shown.filter(|shown| has_key_of(shown, &mesh)).unwrap_or(&published);
+            mesh.know(self.discovered_peers(&known, own));
             post.send_replace(Some(mesh.post()));
+
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}
                 Ok(()) = self.addresses.changed() => {}
@@ -136,18 +138,21 @@ impl Discovery {
     /// The discovered peers. Empty until the API shows this agent's `own` annotation, without which peers would
     /// reject it.
     fn discovered_peers(&self, nodes: &Nodes, own: &str) -> Vec<Host> {
-        let card = |node: &Node| node.peers.get(self.key).cloned();
-        if nodes.get(&self.node).and_then(card).as_deref() != Some(own) {
+        let shown = nodes.get(&self.node).and_then(|node| node.peers.get(self.key));
+        if shown.map(String::as_str) != Some(own) {
             return Vec::new();
         }
+
         let others = nodes.iter().filter(|(name, _)| **name != self.node);
-        let found = others.filter_map(|(name, node)| {
-            let PeerAnnotation { port, key, .. } = serde_json::from_str(&card(node)?).ok()?;
-            let addresses = node.addresses.iter().filter(|address| !self.vips.contains(address));
-            let addresses = addresses.map(|address| (*address, port).into()).collect();
-            Some(Host { name: name.clone(), key, addresses })
-        });
-        found.collect()
+        others.filter_map(|(name, node)| self.peer_on(name, node)).collect()
+    }
+
+    fn peer_on(&self, name: &str, node: &Node) -> Option<Host> {
+        let PeerAnnotation { port, key, .. } =
+            serde_json::from_str(node.peers.get(self.key)?).ok()?;
+        let addresses = node.addresses.iter().filter(|address| !self.vips.contains(address));
+        let addresses = addresses.map(|address| (*address, port).into()).collect();
+        Some(Host { name: name.to_owned(), key, addresses })
     }
 
     /// Retries until the port can be bound, since a previous agent may still be shutting down.
@@ -193,6 +198,10 @@ impl DiscoveryTask {
     }
 }
 
+fn has_key_of(annotation: &str, mesh: &Mesh) -> bool {
+    serde_json::from_str::<PeerAnnotation>(annotation).is_ok_and(|peer| peer.key == mesh.key())
+}
+
 /// Listens on all addresses, since peers may use any of them.
 async fn listen(
     node: &str,
@@ -204,17 +213,25 @@ async fn listen(
         Some(keys) => keys.clone(),
         None => Keys::random().map_err(io::Error::other)?,
     };
-    let at = |address: IpAddr| {
-        let protection = Protection::Keys(keys.clone());
-        Mesh::listen_with(protection, node, (address, port).into(), Arc::clone(receiver))
-    };
-    match at(Ipv6Addr::UNSPECIFIED.into()).await {
+
+    match listen_on(Ipv6Addr::UNSPECIFIED.into(), port, node, &keys, receiver).await {
         // Fall back to IPv4 if IPv6 is unavailable.
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-            at(Ipv4Addr::UNSPECIFIED.into()).await
+            listen_on(Ipv4Addr::UNSPECIFIED.into(), port, node, &keys, receiver).await
         }
         listening => listening,
     }
+}
+
+async fn listen_on(
+    address: IpAddr,
+    port: u16,
+    node: &str,
+    keys: &Keys,
+    receiver: &Arc<dyn Receiver>,
+) -> io::Result<Mesh> {
+    let protection = Protection::Keys(keys.clone());
+    Mesh::listen_with(protection, node, (address, port).into(), Arc::clone(receiver)).await
 }
 
 #[cfg(test)]

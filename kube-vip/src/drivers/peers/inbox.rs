@@ -23,7 +23,8 @@ pub(super) struct Inbox(pub(super) Arc<Shared>);
 
 impl Receiver for Inbox {
     fn receive(&self, from: &str, body: Vec<u8>) -> ResponseFuture {
-        let (shared, from) = (Arc::clone(&self.0), from.to_owned());
+        let shared = Arc::clone(&self.0);
+        let from = from.to_owned();
         Box::pin(async move {
             // Write the maps on a blocking thread, so that quorum RPCs are not delayed.
             let answer = spawn_blocking(move || shared.answer(&from, &body)).await;
@@ -52,6 +53,7 @@ impl Shared {
         if quarantine.begin_resync() {
             self.caught_up.refused(from);
         }
+
         let outcome = match Message::decode(body) {
             Ok(message) => self
                 .handle_message(from, message, quarantine)
@@ -64,6 +66,7 @@ impl Shared {
         if outcome == Outcome::RetryLater {
             self.caught_up.refused(from);
         }
+
         // A changed incarnation ID makes agents of all versions resend everything.
         Response { outcome, life: self.life.wrapping_add(quarantine.resyncs()) }
     }
@@ -106,7 +109,8 @@ impl Shared {
             _ if snapshot.uplink.is_none() => return Ok(Outcome::RetryLater),
             // Until the IPv6 programs are loaded, these records would be rejected as having no frontend.
             Message::Translations(records)
-                if snapshot.awaits_ipv6 && records.iter().any(|it| it.flow.vip.is_ipv6()) =>
+                if snapshot.awaits_ipv6
+                    && records.iter().any(|record| record.flow.vip.is_ipv6()) =>
             {
                 return Ok(Outcome::RetryLater);
             }
@@ -122,30 +126,43 @@ impl Shared {
             Message::Strays(records) => records.into_iter().map(Record::Stray).collect(),
             Message::Sessions(records) => records.into_iter().map(Record::Session).collect(),
         };
-        let (mut accepted, mut verdicts) = (Vec::new(), HashMap::new());
+
+        let accepted = self.authorize(&snapshot, from, records, quarantine)?;
+        self.write(from, accepted)
+    }
+
+    /// Returns the records that their sender has the role for, and quarantines the others.
+    fn authorize(
+        &self,
+        snapshot: &MapSnapshot,
+        from: &str,
+        records: Vec<Record>,
+        quarantine: &mut Quarantine,
+    ) -> Result<Vec<Record>, SysError> {
+        let mut accepted = Vec::new();
+        let mut verdicts = HashMap::new();
         for record in records {
             let Some(role) = record.role() else {
                 count(&self.counters.refused, 1);
                 continue;
             };
-            if *verdicts.entry(role).or_insert_with(|| self.authority().grants(from.into(), role)) {
+
+            let is_granted =
+                *verdicts.entry(role).or_insert_with(|| self.authority().grants(from.into(), role));
+            if is_granted {
                 accepted.extend(quarantine.release(role));
                 accepted.push(record);
-                continue;
-            }
-            match &record {
-                Record::Stray(it)
-                    if !it.flow.is_udp() && self.offer_old_stray(&snapshot, from, it)? =>
-                {
-                    count(&self.counters.strays, 1);
-                }
-                _ => {
-                    count(&self.counters.refused, 1);
-                    quarantine.hold(role, record);
-                }
+            } else if let Record::Stray(stray) = &record
+                && !stray.flow.is_udp()
+                && self.offer_old_stray(snapshot, from, stray)?
+            {
+                count(&self.counters.strays, 1);
+            } else {
+                count(&self.counters.refused, 1);
+                quarantine.hold(role, record);
             }
         }
-        self.write(from, accepted)
+        Ok(accepted)
     }
 
     /// Writes a stray flow whose backend may have been removed before this agent started. Returns true if it was
@@ -158,9 +175,11 @@ impl Shared {
     ) -> Result<bool, SysError> {
         let age = Duration::from_secs(received.age.into());
         let is_old = received.flow.port().is_some_and(|port| self.authority().predates(&port, age));
-        let Some(node) = snapshot.path_to(from, received.flow.vip.ip()).filter(|_| is_old) else {
+        if !is_old {
             return Ok(false);
-        };
+        }
+
+        let Some(node) = snapshot.path_to(from, received.flow.vip.ip()) else { return Ok(false) };
         let Some(records) = &self.records else { return Ok(false) };
         let (put, newer) = records.offer_stray(&recorded(received, Records::now()), node)?;
         self.send_corrections(from, newer.into_iter().collect());
@@ -178,9 +197,10 @@ impl Shared {
 
         for Stray { flow, .. } in sessions {
             let Some(node) = snapshot.path_to(host, flow.vip.ip()) else { continue };
-            let Some(port) = flow.port().filter(|_| flow.is_udp()) else { continue };
+            let Some(port) = flow.port() else { continue };
 
-            if self.authority().grants(host.into(), Role::FrontendHost(port))
+            if flow.is_udp()
+                && self.authority().grants(host.into(), Role::FrontendHost(port))
                 && records.offer_udp_stray(flow, node)? == Put::Written
             {
                 count(&self.counters.strays, 1);
@@ -192,17 +212,21 @@ impl Shared {
     /// Applies authorized records.
     fn write(&self, from: &str, records: Vec<Record>) -> Result<Outcome, SysError> {
         let now = Records::now();
-        let (mut strays, mut sessions) = (Vec::new(), Vec::new());
+        let mut strays = Vec::new();
+        let mut sessions = Vec::new();
         for record in records {
             match record {
-                Record::Translated(it) => self.write_translation(&it)?,
-                Record::Stray(it) => strays.push(recorded(&it, now)),
-                Record::Session(it) => {
-                    sessions.extend(it.flow.port().map(|port| it.session(port, now)));
+                Record::Translated(translated) => self.write_translation(&translated)?,
+                Record::Stray(stray) => strays.push(recorded(&stray, now)),
+                Record::Session(affinity) => {
+                    if let Some(port) = affinity.flow.port() {
+                        sessions.push(affinity.session(port, now));
+                    }
                 }
                 Record::Unready(questions) => self.receive_unready(from, questions),
             }
         }
+
         if !sessions.is_empty() {
             self.sessions.note(sessions, false);
         }
@@ -244,14 +268,16 @@ impl Shared {
 
     fn write_translation(&self, record: &NatRecord) -> Result<(), SysError> {
         let snapshot = self.snapshot();
-        let written = match self.records.as_ref().zip(translation(&snapshot, record)) {
-            Some((records, translation)) => {
-                let keeps = snapshot.owns(&record.flow.vip.ip());
-                records.put_translation(&translation, keeps)? == Put::Written
-            }
-            None => false,
-        };
-        count(if written { &self.counters.translations } else { &self.counters.refused }, 1);
+        let mut is_written = false;
+        if let Some(records) = &self.records
+            && let Some(translation) = translation(&snapshot, record)
+        {
+            let keeps = snapshot.owns(&record.flow.vip.ip());
+            is_written = records.put_translation(&translation, keeps)? == Put::Written;
+        }
+
+        let counter = if is_written { &self.counters.translations } else { &self.counters.refused };
+        count(counter, 1);
         Ok(())
     }
 
@@ -283,24 +309,24 @@ fn recorded(stray: &Stray, now: u32) -> Recorded {
 /// Converts a replicated NAT flow to a local entry; `None` if this host cannot take it over.
 fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation> {
     let port = record.flow.port()?;
+    let (vip, _, protocol) = port;
+
     // The NAT source port must not be a frontend's port, or replies would not be recognized.
-    let source = (port.0, record.port, port.2);
+    let source = (vip, record.port, protocol);
     let frontend = snapshot.frontends.get(&port)?;
     if frontend.from_node || snapshot.frontends.contains_key(&source) {
         return None;
     }
+
     // A local backend sees the VIP as its client, and would reply to itself once this host owns the VIP. Skip the
     // flow, so that the client gets a reset instead of a timeout.
     if snapshot.uplink.is_some_and(|(_, own)| own == record.to_server) {
         return None;
     }
+
     // A removed backend may still have connections.
     let (backend, way) = snapshot.backend(&port, record.server).unwrap_or_default();
-    let received = |there: Mac, uplink: Option<Uplink>| {
-        let (interface, own) = uplink.filter(|_| there != Mac::default())?;
-        Some(Link { interface, there, own })
-    };
-    let to_server = way.or_else(|| received(record.to_server, snapshot.uplink));
+    let to_server = way.or_else(|| link_to(record.to_server, snapshot.uplink));
     Some(Translation {
         flow: record.flow,
         port: record.port,
@@ -309,7 +335,13 @@ fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation
         state: record.state,
         // Backdate by one second, so that the first packet from either side counts as an update.
         seen: Records::now().wrapping_sub(record.idle.saturating_add(1)),
-        to_client: received(record.to_client, snapshot.uplink_of(port.0)),
+        to_client: link_to(record.to_client, snapshot.uplink_of(vip)),
         to_server,
     })
+}
+
+/// The link to a replicated next hop, which is all zeros if unknown.
+fn link_to(there: Mac, uplink: Option<Uplink>) -> Option<Link> {
+    let (interface, own) = uplink?;
+    (there != Mac::default()).then_some(Link { interface, there, own })
 }

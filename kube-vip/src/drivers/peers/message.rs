@@ -108,7 +108,8 @@ impl AffinityRecord {
     /// Converts a local session to a record. `now` is in seconds of `CLOCK`.
     pub(super) fn of(session: &Session, now: u32) -> Self {
         let Session { port: (vip, port, protocol), client, server, seen } = *session;
-        let (client, vip) = (SocketAddr::new(client, 0), SocketAddr::new(vip, port));
+        let client = SocketAddr::new(client, 0);
+        let vip = SocketAddr::new(vip, port);
         let flow = Flow { client, vip, protocol: protocol as u8 };
         Self { flow, server, age: now.saturating_sub(seen) }
     }
@@ -164,7 +165,9 @@ impl Message {
             Self::Greeting => bytes.push(GREETING),
             Self::Translations(records) => {
                 bytes.push(TRANSLATIONS);
-                records.iter().for_each(|record| write_translated(&mut bytes, record));
+                for record in records {
+                    write_translated(&mut bytes, record);
+                }
             }
             Self::Strays(records) => {
                 bytes.push(STRAYS);
@@ -175,17 +178,19 @@ impl Message {
                 write_text(&mut bytes, host);
                 write_strays(&mut bytes, sessions);
             }
-            Self::Audit(flows) | Self::Ended(flows) => {
-                bytes.push(if matches!(self, Self::Audit(_)) { AUDIT } else { ENDED });
-                for flow in flows {
-                    write_flow(&mut bytes, flow);
-                }
+            Self::Audit(flows) => {
+                bytes.push(AUDIT);
+                write_flows(&mut bytes, flows);
+            }
+            Self::Ended(flows) => {
+                bytes.push(ENDED);
+                write_flows(&mut bytes, flows);
             }
             Self::Sessions(records) => {
                 bytes.push(SESSIONS);
                 for AffinityRecord { flow, server, age } in records {
                     write_flow(&mut bytes, flow);
-                    write_end(&mut bytes, *server);
+                    write_endpoint(&mut bytes, *server);
                     bytes.extend_from_slice(&age.to_be_bytes());
                 }
             }
@@ -195,7 +200,9 @@ impl Message {
             }
             Self::Unready(questions) => {
                 bytes.push(UNREADY);
-                questions.iter().for_each(|question| write_text(&mut bytes, question));
+                for question in questions {
+                    write_text(&mut bytes, question);
+                }
             }
         }
         bytes
@@ -207,6 +214,7 @@ impl Message {
         if version != VERSION {
             return Err(MessageError::Version(version));
         }
+
         let message = match bytes.byte().ok_or(MessageError::Records)? {
             GREETING => bytes.0.is_empty().then_some(Self::Greeting),
             TRANSLATIONS => bytes.all(read_translated).map(Self::Translations),
@@ -235,6 +243,7 @@ impl Response {
         if bytes.byte()? != VERSION {
             return None;
         }
+
         let outcome = match bytes.byte()? {
             0 => Outcome::Accepted,
             1 => Outcome::RetryLater,
@@ -248,7 +257,7 @@ impl Response {
 
 fn write_translated(bytes: &mut Vec<u8>, record: &NatRecord) {
     write_flow(bytes, &record.flow);
-    write_end(bytes, record.server);
+    write_endpoint(bytes, record.server);
     bytes.extend_from_slice(&record.port.to_be_bytes());
     bytes.extend_from_slice(&record.state.to_be_bytes());
     bytes.extend_from_slice(&record.idle.to_be_bytes());
@@ -263,10 +272,16 @@ fn write_strays(bytes: &mut Vec<u8>, strays: &[Stray]) {
     }
 }
 
+fn write_flows(bytes: &mut Vec<u8>, flows: &[Flow]) {
+    for flow in flows {
+        write_flow(bytes, flow);
+    }
+}
+
 fn write_flow(bytes: &mut Vec<u8>, flow: &Flow) {
     bytes.push(if flow.vip.is_ipv4() { 4 } else { 6 });
-    write_end(bytes, flow.client);
-    write_end(bytes, flow.vip);
+    write_endpoint(bytes, flow.client);
+    write_endpoint(bytes, flow.vip);
     bytes.push(flow.protocol);
 }
 
@@ -277,12 +292,12 @@ fn write_text(bytes: &mut Vec<u8>, text: &str) {
     bytes.extend_from_slice(text);
 }
 
-fn write_end(bytes: &mut Vec<u8>, end: SocketAddr) {
-    match end.ip() {
+fn write_endpoint(bytes: &mut Vec<u8>, endpoint: SocketAddr) {
+    match endpoint.ip() {
         IpAddr::V4(ip) => bytes.extend_from_slice(&ip.octets()),
         IpAddr::V6(ip) => bytes.extend_from_slice(&ip.octets()),
     }
-    bytes.extend_from_slice(&end.port().to_be_bytes());
+    bytes.extend_from_slice(&endpoint.port().to_be_bytes());
 }
 
 fn read_stray(bytes: &mut Bytes<'_>) -> Option<Stray> {
@@ -296,7 +311,7 @@ fn read_relayed(mut bytes: Bytes<'_>) -> Option<Message> {
 
 fn read_affinity(bytes: &mut Bytes<'_>) -> Option<AffinityRecord> {
     let flow = read_flow(bytes)?;
-    let server = bytes.end(flow.vip.is_ipv4())?;
+    let server = bytes.endpoint(flow.vip.is_ipv4())?;
     Some(AffinityRecord { flow, server, age: u32::from_be_bytes(bytes.take()?) })
 }
 
@@ -304,7 +319,7 @@ fn read_translated(bytes: &mut Bytes<'_>) -> Option<NatRecord> {
     let flow = read_flow(bytes)?;
     Some(NatRecord {
         flow,
-        server: bytes.end(flow.vip.is_ipv4())?,
+        server: bytes.endpoint(flow.vip.is_ipv4())?,
         port: u16::from_be_bytes(bytes.take()?),
         state: u16::from_be_bytes(bytes.take()?),
         idle: u32::from_be_bytes(bytes.take()?),
@@ -319,7 +334,7 @@ fn read_flow(bytes: &mut Bytes<'_>) -> Option<Flow> {
         6 => false,
         _ => return None,
     };
-    Some(Flow { client: bytes.end(v4)?, vip: bytes.end(v4)?, protocol: bytes.byte()? })
+    Some(Flow { client: bytes.endpoint(v4)?, vip: bytes.endpoint(v4)?, protocol: bytes.byte()? })
 }
 
 /// Cursor over the unread input.
@@ -336,10 +351,11 @@ impl Bytes<'_> {
         self.take().map(|[byte]| byte)
     }
 
-    fn end(&mut self, v4: bool) -> Option<SocketAddr> {
-        let ip: IpAddr = match v4 {
-            true => Ipv4Addr::from(self.take::<4>()?).into(),
-            false => Ipv6Addr::from(self.take::<16>()?).into(),
+    fn endpoint(&mut self, v4: bool) -> Option<SocketAddr> {
+        let ip: IpAddr = if v4 {
+            Ipv4Addr::from(self.take::<4>()?).into()
+        } else {
+            Ipv6Addr::from(self.take::<16>()?).into()
         };
         Some(SocketAddr::new(ip, u16::from_be_bytes(self.take()?)))
     }

@@ -42,7 +42,7 @@ use kube_vip_base::Symbol;
 use kube_vip_quorum::cluster::NodeId;
 use kube_vip_quorum::messaging::{Messenger, Receiver};
 use tokio::sync::{Notify, broadcast, watch};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use self::authority::Authority;
@@ -77,7 +77,7 @@ enum PeerList {
 pub struct Peers {
     shared: Arc<Shared>,
     /// Peer discovery, if there is no quorum.
-    presence: Option<DiscoveryTask>,
+    discovery: Option<DiscoveryTask>,
     departed: Mutex<Departed>,
     _tasks: JoinSet<()>,
 }
@@ -175,16 +175,17 @@ impl Peers {
             owner_readiness: watch::Sender::default(),
             bulletins: broadcast::Sender::new(bulletin::QUEUE_LEN),
         });
+
         let mut tasks = JoinSet::new();
         if let Some(changes) = changes {
             tasks.spawn(ring_buffer::run(Arc::clone(&shared), changes));
-            tasks.spawn(ring_buffer::count(Arc::clone(&shared)));
+            tasks.spawn(ring_buffer::watch_overflows(Arc::clone(&shared)));
             tasks.spawn(strays::run(Arc::clone(&shared)));
             tasks.spawn(stray_audit::run(Arc::clone(&shared)));
             tasks.spawn(inbox::recheck_quarantines(Arc::clone(&shared)));
         }
         tasks.spawn(manage_senders(Arc::clone(&shared), list));
-        Self { shared, presence: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
+        Self { shared, discovery: None, departed: Mutex::new(Departed::new()), _tasks: tasks }
     }
 
     /// Starts replication with peers discovered through Node annotations.
@@ -203,14 +204,14 @@ impl Peers {
     ) -> Self {
         let (post, found) = watch::channel(None);
         let peers = Self::spawn(found, replication_maps, PeerList::Announced);
-        let presence = Some(discovery.start(post, peers.receiver(), identity));
-        Self { presence, ..peers }
+        let discovery = Some(discovery.start(post, peers.receiver(), identity));
+        Self { discovery, ..peers }
     }
 
     /// Removes this agent's Node annotation and stops replication.
     pub async fn leave(self) {
-        if let Some(presence) = self.presence {
-            presence.stop().await;
+        if let Some(discovery) = self.discovery {
+            discovery.stop().await;
         }
     }
 
@@ -255,10 +256,12 @@ impl Peers {
     /// Updates the data plane state that replication works from.
     pub fn set_snapshot(&self, snapshot: MapSnapshot) {
         // Hold the lock until the new state is published, because authorized records are written against it.
-        let (mut authority, snapshot) = (self.shared.authority(), Arc::new(snapshot));
+        let mut authority = self.shared.authority();
+        let snapshot = Arc::new(snapshot);
         authority.observe(&snapshot);
         let before = self.shared.snapshot.send_replace(Arc::clone(&snapshot));
         drop(authority);
+
         let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
         let Effects { strays, takeover } = departed.record_changes(&before, &snapshot);
         if takeover {
@@ -285,11 +288,14 @@ impl Peers {
         let outboxes = self.shared.outboxes();
         let counters = &self.shared.counters;
         Report {
-            sent: outboxes.values().map(|(name, it)| (name.clone(), it.progress())).collect(),
+            sent: outboxes
+                .values()
+                .map(|(name, outbox)| (name.clone(), outbox.progress()))
+                .collect(),
             translations: counters.translations.load(Ordering::Relaxed),
             strays: counters.strays.load(Ordering::Relaxed),
             refused: counters.refused.load(Ordering::Relaxed),
-            trouble: self.presence.as_ref().and_then(DiscoveryTask::last_error),
+            trouble: self.discovery.as_ref().and_then(DiscoveryTask::last_error),
         }
     }
 
@@ -341,7 +347,9 @@ impl Shared {
     }
 
     fn for_each_outbox(&self, mut work: impl FnMut(&Outbox)) {
-        self.outboxes().values().for_each(|(_, outbox)| work(outbox));
+        for (_, outbox) in self.outboxes().values() {
+            work(outbox);
+        }
     }
 }
 
@@ -349,32 +357,29 @@ impl Shared {
 async fn manage_senders(shared: Arc<Shared>, list: PeerList) {
     let mut post = shared.post.clone();
     let mut senders = JoinSet::new();
-    let mut under_way = BTreeMap::new();
+    let mut running = BTreeMap::<NodeId, AbortHandle>::new();
+
     loop {
         let hosts = shared.messenger().map(|post| post.hosts()).unwrap_or_default();
-        under_way.retain(|node, handle: &mut tokio::task::AbortHandle| {
-            let stays = hosts.contains_key(node);
-            if !stays {
-                handle.abort();
-            }
-            stays
-        });
+        for (_, sender) in running.extract_if(.., |node, _| !hosts.contains_key(node)) {
+            sender.abort();
+        }
         while senders.try_join_next().is_some() {}
         shared.outboxes().retain(|node, _| hosts.contains_key(node));
+
         let mut started = 0;
         for (node, name) in hosts {
-            under_way.entry(node).or_insert_with(|| {
-                let outbox = Arc::new(Outbox::default());
-                shared.outboxes().insert(node, (name, Arc::clone(&outbox)));
-                started += 1;
-                senders.spawn(sender::run(
-                    Arc::clone(&shared),
-                    node,
-                    outbox,
-                    Pace::stagger(started),
-                ))
-            });
+            if running.contains_key(&node) {
+                continue;
+            }
+
+            let outbox = Arc::new(Outbox::default());
+            shared.outboxes().insert(node, (name, Arc::clone(&outbox)));
+            started += 1;
+            let sender = sender::run(Arc::clone(&shared), node, outbox, Pace::stagger(started));
+            running.insert(node, senders.spawn(sender));
         }
+
         let pause = shared.pace.borrow().pause();
         beat::sleep(POLL_INTERVAL + 8 * pause).await;
         if list == PeerList::Announced {

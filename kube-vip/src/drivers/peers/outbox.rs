@@ -100,6 +100,19 @@ impl Inner {
     fn has_relayed_reports(&self) -> bool {
         self.relayed.values().any(|reports| !reports.is_empty())
     }
+
+    fn take_changes(&mut self, most: usize) -> Vec<Key> {
+        let keys: Vec<_> = self.changes.iter().take(most).copied().collect();
+        for key in &keys {
+            self.changes.remove(key);
+        }
+
+        self.in_flight = self.since;
+        if self.changes.is_empty() {
+            self.since = None;
+        }
+        keys
+    }
 }
 
 impl Outbox {
@@ -114,6 +127,7 @@ impl Outbox {
         if !inner.reached {
             return;
         }
+
         if inner.changes.len() + keys.len() > MAX_QUEUED_CHANGES {
             inner.changes.clear();
             inner.sweep = Some(Sweep::All);
@@ -121,6 +135,7 @@ impl Outbox {
             inner.changes.extend(keys);
         }
         inner.since.get_or_insert(noticed);
+
         drop(inner);
         self.work.notify_one();
     }
@@ -218,23 +233,18 @@ impl Outbox {
     pub(super) fn next(&self, most: usize) -> Option<Next> {
         let mut inner = self.lock();
         if !inner.changes.is_empty() {
-            let keys: Vec<_> = inner.changes.iter().take(most).copied().collect();
-            for key in &keys {
-                inner.changes.remove(key);
-            }
-            inner.in_flight = inner.since;
-            if inner.changes.is_empty() {
-                inner.since = None;
-            }
-            return Some(Next::Changes(keys));
+            return Some(Next::Changes(inner.take_changes(most)));
         }
+
         if let Some(unready) = inner.unready.take() {
             return Some(Next::Unready(unready));
         }
         if !inner.strays.is_empty() {
             return Some(Next::Strays(take_last(&mut inner.strays, most)));
         }
-        if let Some((host, reports)) = inner.relayed.iter_mut().find(|(_, it)| !it.is_empty()) {
+        if let Some((host, reports)) =
+            inner.relayed.iter_mut().find(|(_, reports)| !reports.is_empty())
+        {
             return Some(Next::Relayed(*host, reports.take(most)));
         }
         if !inner.sessions.is_empty() {
@@ -243,11 +253,14 @@ impl Outbox {
         if !inner.udp_reports.is_empty() {
             return Some(Next::Strays(inner.udp_reports.take(most)));
         }
-        if let Some(sweep) = inner.sweep.filter(|_| !inner.sweeping) {
-            inner.sweep = None;
+
+        if !inner.sweeping
+            && let Some(sweep) = inner.sweep.take()
+        {
             inner.sweeping = true;
             return Some(Next::Sweep(sweep));
         }
+
         if !inner.ended.is_empty() {
             return Some(Next::Ended(take_last(&mut inner.ended, most)));
         }
@@ -266,10 +279,11 @@ impl Outbox {
             inner.lag = since.elapsed();
         }
         inner.reached = true;
+
         let has_restarted = inner.life != Some(life);
         inner.life = Some(life);
-        inner.knows_no_sessions &= !has_restarted;
         if has_restarted {
+            inner.knows_no_sessions = false;
             inner.udp_reports = UdpReports::default();
             inner.relayed.clear();
         }
@@ -284,6 +298,7 @@ impl Outbox {
     /// Marks the peer as unreachable: clears the queue and schedules a full sync.
     pub(super) fn mark_unreachable(&self) {
         let mut inner = self.lock();
+
         inner.changes.clear();
         inner.strays.clear();
         inner.udp_reports = UdpReports::default();
@@ -293,9 +308,13 @@ impl Outbox {
         inner.sessions.clear();
         inner.knows_no_sessions = false;
         inner.unready = None;
-        (inner.since, inner.in_flight) = (None, None);
+        inner.since = None;
+        inner.in_flight = None;
+
         inner.sweep = Some(Sweep::All);
-        (inner.sweeping, inner.reached, inner.life) = (false, false, None);
+        inner.sweeping = false;
+        inner.reached = false;
+        inner.life = None;
     }
 
     pub(super) fn has_strays(&self) -> bool {
@@ -311,8 +330,9 @@ impl Outbox {
     /// Whether the peer has all NAT flows, or is unreachable.
     pub(super) fn is_settled(&self) -> bool {
         let inner = self.lock();
-        let waits = !inner.changes.is_empty() || inner.in_flight.is_some();
-        !inner.reached || !waits && inner.sweep.is_none() && !inner.sweeping
+        let has_changes = !inner.changes.is_empty() || inner.in_flight.is_some();
+        let is_sweeping = inner.sweep.is_some() || inner.sweeping;
+        !inner.reached || (!has_changes && !is_sweeping)
     }
 
     pub(super) fn progress(&self) -> Progress {

@@ -29,9 +29,9 @@ impl Record {
     /// The role that the sender needs; `None` for an unsupported protocol.
     pub(super) fn role(&self) -> Option<Role> {
         Some(match self {
-            Self::Translated(it) => Role::Translator(it.flow.port()?, it.server),
-            Self::Stray(it) => Role::FrontendHost(it.flow.port()?),
-            Self::Session(it) => Role::BackendHost(it.flow.port()?, it.server),
+            Self::Translated(record) => Role::Translator(record.flow.port()?, record.server),
+            Self::Stray(record) => Role::FrontendHost(record.flow.port()?),
+            Self::Session(record) => Role::BackendHost(record.flow.port()?, record.server),
             Self::Unready(_) => Role::Owner,
         })
     }
@@ -72,11 +72,13 @@ impl Quarantine {
             self.overflowed = true;
             return;
         }
+
         let queue = self.queues.entry(role).or_default();
         // A list of unready backends is large and supersedes the previous one.
         if matches!(record, Record::Unready(_)) {
             self.records -= std::mem::take(&mut queue.records).len();
         }
+
         if self.records < MAX_RECORDS {
             queue.records.push_back((Instant::now(), record));
             self.records += 1;
@@ -115,7 +117,9 @@ impl Quarantine {
             self.queues.retain(|_, queue| !queue.records.is_empty());
             self.needs_resync = true;
         }
-        let granted: Vec<_> = self.queues.keys().copied().filter(|it| is_granted(*it)).collect();
+
+        let granted: Vec<_> =
+            self.queues.keys().copied().filter(|role| is_granted(*role)).collect();
         granted.into_iter().flat_map(|role| self.release(role)).collect()
     }
 
@@ -126,8 +130,11 @@ impl Quarantine {
 
     /// Consumes a pending resync request, and returns whether there was one.
     pub(super) fn begin_resync(&mut self) -> bool {
-        self.resyncs += u64::from(self.needs_resync);
-        std::mem::take(&mut self.needs_resync)
+        let is_needed = std::mem::take(&mut self.needs_resync);
+        if is_needed {
+            self.resyncs += 1;
+        }
+        is_needed
     }
 
     /// Number of resyncs requested so far.

@@ -27,12 +27,16 @@ impl OwnerReadiness {
 
     /// The backends to exclude; `None` unless the reporting peer owns all VIPs.
     pub fn counts(&self, roles: &VipRoles) -> Option<BTreeSet<String>> {
-        let by_owner = |state: &VipRole| match state {
+        let is_sole_owner =
+            !roles.is_empty() && roles.values().all(|role| self.is_from_owner(role));
+        is_sole_owner.then(|| self.unready.clone())
+    }
+
+    fn is_from_owner(&self, role: &VipRole) -> bool {
+        match role {
             VipRole::Follower { owner } => owner.as_deref() == Some(&self.by),
             VipRole::Owner { .. } => false,
-        };
-        let counts = !roles.is_empty() && roles.values().all(by_owner);
-        counts.then(|| self.unready.clone())
+        }
     }
 }
 
@@ -40,10 +44,9 @@ impl Shared {
     /// Sends peers the backends that this host excludes; `None` if it does not own the VIPs.
     pub(super) fn report_excluded(&self, unready: Option<BTreeSet<String>>) {
         // A list that exceeds one message is not sent, and peers must rely on their own checks.
-        let fits = |set: &BTreeSet<String>| {
-            Message::Unready(set.clone()).encode().len() <= MAX_APP_MESSAGE
-        };
-        let unready = unready.filter(fits);
+        let unready = unready
+            .filter(|unready| Message::Unready(unready.clone()).encode().len() <= MAX_APP_MESSAGE);
+
         let mut reported = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
         if *reported != unready {
             if let Some(unready) = &unready {

@@ -35,14 +35,17 @@ async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
             return;
         }
     };
+
     while let Ok(mut ready) = ring.readable_mut().await {
         let noticed = Instant::now();
         sleep(BATCH_WINDOW).await;
+
         let mut keys = Vec::new();
         while let Some(record) = ready.get_inner_mut().next() {
             keys.extend(Key::read(&record));
         }
         ready.clear_ready();
+
         // Session affinity events are replicated separately.
         keys.retain(|key| !shared.sessions.follow_up(key));
         shared.broadcast_sessions();
@@ -53,13 +56,14 @@ async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
 }
 
 /// Triggers a full sync whenever a ring buffer has dropped events.
-pub(super) async fn count(shared: Arc<Shared>) {
+pub(super) async fn watch_overflows(shared: Arc<Shared>) {
     let Some(records) = &shared.records else { return };
     let mut known = records.untold();
     loop {
         beat::sleep(OVERFLOW_CHECK_INTERVAL).await;
-        let now = records.untold();
-        if std::mem::replace(&mut known, now) != now {
+        let dropped = records.untold();
+        if dropped != known {
+            known = dropped;
             shared.for_each_outbox(Outbox::sweep);
         }
     }

@@ -57,24 +57,20 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
         sweep: None,
         began: 0,
         keepalives: 0,
-        free: Instant::now(),
+        earliest_send: Instant::now(),
     };
     sender.wait_before_connect(delay).await;
+
     let mut refresh = Instant::now() + REFRESH_INTERVAL;
     // Greet first, to learn the peer's incarnation ID.
     let mut message = Some(Message::Greeting);
     let mut backoff = Backoff::default();
+
     loop {
         if let Some(message) = message.take()
             && let Err(pause) = sender.send_message(message).await
         {
-            sender.sweep = None;
-            sender.outbox.mark_unreachable();
-            sleep(pause).await;
-
-            let pace = sender.pace.borrow_and_update().clone();
-            let delay = backoff.next_delay(pace.usual_factor(), pace.is_attentive());
-            sender.wait_before_connect(delay).await;
+            sender.back_off(pause, &mut backoff).await;
         }
         if !sender.outbox.is_reachable() {
             message = Some(Message::Greeting);
@@ -88,27 +84,8 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
                 sender.outbox.sweep_by(Sweep::Since(sender.began));
             }
         }
-        message = match sender.outbox.next(MAX_BATCH) {
-            Some(Next::Changes(keys)) => Some(sender.read(keys).await),
-            Some(Next::Strays(records)) => Some(Message::Strays(strays(&records))),
-            Some(Next::Relayed(host, records)) => {
-                Some(Message::Relayed { host: host.to_string(), sessions: strays(&records) })
-            }
-            Some(Next::Audit(flows)) => Some(Message::Audit(flows)),
-            Some(Next::Ended(flows)) => Some(Message::Ended(flows)),
-            Some(Next::Sessions(sessions)) => {
-                let now = Records::now();
-                Some(Message::Sessions(
-                    sessions.iter().map(|it| AffinityRecord::of(it, now)).collect(),
-                ))
-            }
-            Some(Next::Unready(questions)) => Some(Message::Unready(questions)),
-            Some(Next::Sweep(sweep)) => {
-                sender.begin(sweep);
-                None
-            }
-            None => sender.wait().await,
-        };
+
+        message = sender.next_message().await;
     }
 }
 
@@ -143,10 +120,47 @@ struct PeerSender {
     /// Greetings since the last message of another kind.
     keepalives: u32,
     /// Earliest send time that the rate limit allows.
-    free: Instant,
+    earliest_send: Instant,
 }
 
 impl PeerSender {
+    /// Schedules a full sync, and waits until the next attempt to reach the peer is due.
+    async fn back_off(&mut self, pause: Duration, backoff: &mut Backoff) {
+        self.sweep = None;
+        self.outbox.mark_unreachable();
+        sleep(pause).await;
+
+        let pace = self.pace.borrow_and_update().clone();
+        let delay = backoff.next_delay(pace.usual_factor(), pace.is_attentive());
+        self.wait_before_connect(delay).await;
+    }
+
+    /// Makes a message of the outbox's next batch, or waits for work. Returns `None` if there is nothing to send yet.
+    async fn next_message(&mut self) -> Option<Message> {
+        let Some(next) = self.outbox.next(MAX_BATCH) else { return self.wait().await };
+
+        let message = match next {
+            Next::Changes(keys) => self.read(keys).await,
+            Next::Strays(records) => Message::Strays(strays(&records)),
+            Next::Relayed(host, records) => {
+                Message::Relayed { host: host.to_string(), sessions: strays(&records) }
+            }
+            Next::Audit(flows) => Message::Audit(flows),
+            Next::Ended(flows) => Message::Ended(flows),
+            Next::Sessions(sessions) => {
+                let now = Records::now();
+                let records = sessions.iter().map(|session| AffinityRecord::of(session, now));
+                Message::Sessions(records.collect())
+            }
+            Next::Unready(questions) => Message::Unready(questions),
+            Next::Sweep(sweep) => {
+                self.start_sweep(sweep);
+                return None;
+            }
+        };
+        Some(message)
+    }
+
     /// Waits before connecting, unless stray flows need the peer or this host becomes an owner.
     async fn wait_before_connect(&mut self, time: Duration) {
         let deadline = Instant::now() + time;
@@ -162,47 +176,19 @@ impl PeerSender {
     /// Builds a message from the current state of the changed flows.
     async fn read(&self, keys: Vec<Key>) -> Message {
         let shared = Arc::clone(&self.shared);
-        let read = move || {
-            let snapshot = shared.snapshot();
-            let read =
-                keys.iter().filter_map(|key| Some(shared.records.as_ref()?.translation(key)));
-            let known = read.filter_map(|known| match known {
-                Ok(known) => known,
-                Err(error) => {
-                    tracing::warn!("failed to read a NAT flow for replication: {error:#}");
-                    None
-                }
-            });
-            let known = known.filter(|known| can_move(known, &snapshot));
-            known.map(|known| translated(&snapshot, &known)).collect()
-        };
-        Message::Translations(tokio::task::spawn_blocking(read).await.unwrap_or_default())
+        let records = tokio::task::spawn_blocking(move || read_translations(&shared, &keys)).await;
+        Message::Translations(records.unwrap_or_default())
     }
 
     /// Starts a NAT table scan, which a bounded channel paces to the send rate.
-    fn begin(&mut self, sweep: Sweep) {
-        let (found, to_tell) = mpsc::channel(2);
+    fn start_sweep(&mut self, sweep: Sweep) {
+        let (sender, batches) = mpsc::channel(2);
         // Backdate the start, so that the next refresh covers flows used during this scan.
         self.began = Records::now().wrapping_sub(2);
+
         let shared = Arc::clone(&self.shared);
-        tokio::task::spawn_blocking(move || {
-            let snapshot = shared.snapshot();
-            let Some(records) = shared.records.as_ref().filter(|_| snapshot.owns_any()) else {
-                return;
-            };
-            let result = records.translations(|some| {
-                let received =
-                    some.iter().filter(|known| should_replicate(known, sweep, &snapshot));
-                let received: Vec<_> = received.map(|known| translated(&snapshot, known)).collect();
-                received.chunks(MAX_BATCH).all(|chunk| found.blocking_send(chunk.to_vec()).is_ok())
-            });
-            if let Err(error) = result {
-                tracing::warn!(
-                    "failed to scan the NAT table; flow replication is incomplete: {error:#}"
-                );
-            }
-        });
-        self.sweep = Some(to_tell);
+        tokio::task::spawn_blocking(move || scan_translations(&shared, sweep, &sender));
+        self.sweep = Some(batches);
     }
 
     /// Waits for the next scan batch or keepalive. Returns `None` if the outbox may have new work.
@@ -214,6 +200,7 @@ impl PeerSender {
             let interval = KEEPALIVE_INTERVAL * pace.entry_factor();
             is_needed.then(|| keepalive_due(&self.outbox, interval, self.keepalives >= IDLE_AFTER))
         };
+
         let sweep = &mut self.sweep;
         let found = async {
             match sweep {
@@ -242,7 +229,7 @@ impl PeerSender {
         let is_keepalive = matches!(message, Message::Greeting) && self.outbox.is_reachable();
         self.keepalives = if is_keepalive { self.keepalives.saturating_add(1) } else { 0 };
 
-        sleep_until(self.free).await;
+        sleep_until(self.earliest_send).await;
         let (translations, strays) = match &message {
             Message::Translations(records) => (records.len(), 0),
             Message::Strays(records) | Message::Relayed { sessions: records, .. } => {
@@ -250,29 +237,27 @@ impl PeerSender {
             }
             _ => (0, 0),
         };
-        self.free =
+        self.earliest_send =
             Instant::now() + EACH_TRANSLATION * translations as u32 + EACH_STRAY * strays as u32;
+
         let post = self.shared.messenger().ok_or(RETRY_DELAY)?;
-        let tells_sessions = matches!(message, Message::Sessions(_));
         let answer = post.send(self.node, message.encode(), RPC_TIMEOUT).await;
         let answer = answer.map_err(|error| {
             let peer = post.hosts().remove(&self.node);
             tracing::debug!(peer, %error, "failed to send a replication message");
             RETRY_DELAY
         })?;
+
         match Response::decode(&answer) {
             Some(Response { outcome: Outcome::Accepted, life }) => {
                 if self.outbox.record_accepted(life, translations, strays) {
-                    self.outbox.sweep();
-                    self.outbox.sessions(&self.shared.sessions.delivered());
-                    self.shared.moved.notify_one();
-                    if let Some(unready) = self.shared.excluded_backends() {
-                        self.outbox.report_excluded(unready);
-                    }
+                    self.queue_full_sync();
                 }
                 Ok(())
             }
-            Some(Response { outcome: Outcome::Unsupported, .. }) if tells_sessions => {
+            Some(Response { outcome: Outcome::Unsupported, .. })
+                if matches!(message, Message::Sessions(_)) =>
+            {
                 self.outbox.disable_sessions();
                 Ok(())
             }
@@ -280,6 +265,16 @@ impl PeerSender {
             Some(Response { outcome: Outcome::RetryLater, .. }) => Err(RETRY_DELAY),
             // The peer runs an incompatible version, possibly during a rolling upgrade.
             _ => Err(INCOMPATIBLE_RETRY_DELAY),
+        }
+    }
+
+    /// Queues all state, for a peer that has none.
+    fn queue_full_sync(&self) {
+        self.outbox.sweep();
+        self.outbox.sessions(&self.shared.sessions.delivered());
+        self.shared.moved.notify_one();
+        if let Some(unready) = self.shared.excluded_backends() {
+            self.outbox.report_excluded(unready);
         }
     }
 }
@@ -298,17 +293,56 @@ async fn keepalive_due(outbox: &Outbox, interval: Duration, is_idle: bool) {
     let _ = timeout_at(beat::after(earliest, IDLE_DELAY), greeting).await;
 }
 
+/// The current state of those of the flows that a peer could take over.
+fn read_translations(shared: &Shared, keys: &[Key]) -> Vec<NatRecord> {
+    let snapshot = shared.snapshot();
+    let Some(records) = &shared.records else { return Vec::new() };
+
+    let mut movable = Vec::new();
+    for key in keys {
+        match records.translation(key) {
+            Ok(Some(known)) if can_move(&known, &snapshot) => {
+                movable.push(translated(&snapshot, &known));
+            }
+            Ok(_) => {}
+            Err(error) => tracing::warn!("failed to read a NAT flow for replication: {error:#}"),
+        }
+    }
+    movable
+}
+
+/// Passes the flows that `sweep` selects to `batches`, until that is closed.
+fn scan_translations(shared: &Shared, sweep: Sweep, batches: &mpsc::Sender<Vec<NatRecord>>) {
+    let snapshot = shared.snapshot();
+    let Some(records) = &shared.records else { return };
+    if !snapshot.owns_any() {
+        return;
+    }
+
+    let result = records.translations(|scanned| {
+        let selected = scanned.iter().filter(|known| should_replicate(known, sweep, &snapshot));
+        let selected: Vec<_> = selected.map(|known| translated(&snapshot, known)).collect();
+        selected.chunks(MAX_BATCH).all(|chunk| batches.blocking_send(chunk.to_vec()).is_ok())
+    });
+    if let Err(error) = result {
+        tracing::warn!("failed to scan the NAT table; flow replication is incomplete: {error:#}");
+    }
+}
+
 /// Converts timestamps to ages.
 fn strays(records: &[Recorded]) -> Vec<Stray> {
     let now = Records::now();
-    let age = |since| if since == 0 { UNKNOWN_AGE } else { now.saturating_sub(since) };
-    let stray = |it: &Recorded| Stray { flow: it.flow, age: age(it.since) };
-    records.iter().map(stray).collect()
+    let strays = records.iter().map(|&Recorded { flow, since }| {
+        let age = if since == 0 { UNKNOWN_AGE } else { now.saturating_sub(since) };
+        Stray { flow, age }
+    });
+    strays.collect()
 }
 
 /// Whether a peer could take over the flow. It cannot if the NAT source is this host's own address.
 fn can_move(known: &Translation, snapshot: &MapSnapshot) -> bool {
-    known.flow.port().and_then(|port| snapshot.frontends.get(&port)).is_none_or(|it| !it.from_node)
+    let frontend = known.flow.port().and_then(|port| snapshot.frontends.get(&port));
+    frontend.is_none_or(|frontend| !frontend.from_node)
 }
 
 /// Whether a scanned flow should be replicated.
@@ -330,19 +364,22 @@ const TCP: u8 = 6;
 
 /// Converts a local NAT entry to a host-independent record.
 fn translated(snapshot: &MapSnapshot, known: &Translation) -> NatRecord {
-    let there = |link: Option<Link>, uplink: Option<Uplink>| match (link, uplink) {
-        (Some(link), Some((interface, _))) if link.interface == interface => link.there,
-        // The next hop is on another network, so the peer uses its own route.
-        _ => Mac::default(),
-    };
     NatRecord {
         flow: known.flow,
         port: known.port,
         server: known.server,
         state: known.state,
         idle: Records::now().saturating_sub(known.seen),
-        to_client: there(known.to_client, snapshot.uplink_of(known.flow.vip.ip())),
-        to_server: there(known.to_server, snapshot.uplink),
+        to_client: next_hop(known.to_client, snapshot.uplink_of(known.flow.vip.ip())),
+        to_server: next_hop(known.to_server, snapshot.uplink),
+    }
+}
+
+fn next_hop(link: Option<Link>, uplink: Option<Uplink>) -> Mac {
+    match (link, uplink) {
+        (Some(link), Some((interface, _))) if link.interface == interface => link.there,
+        // The next hop is on another network, so the peer uses its own route.
+        _ => Mac::default(),
     }
 }
 

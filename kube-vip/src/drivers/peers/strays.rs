@@ -50,14 +50,16 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let mut rescan_at = Instant::now() + IDLE;
     let mut udp_scan_at = rescan_at;
     let mut has_udp = false;
+
     loop {
         let has_changed =
             timeout_at(rescan_at.min(udp_scan_at), shared.moved.notified()).await.is_ok();
+
         let began = Instant::now();
         let is_full = has_changed || began >= rescan_at;
         if is_full {
             rescan_at = began + if has_changed { RESCAN_DELAY } else { IDLE };
-            has_udp = shared.snapshot().frontends.keys().any(|port| port.2 == Protocol::Udp);
+            has_udp = has_udp_frontend(&shared.snapshot());
         }
 
         let scanner = Arc::clone(&shared);
@@ -70,6 +72,10 @@ pub(super) async fn run(shared: Arc<Shared>) {
             sleep(MIN_SCAN_DELAY.max(duration * SCAN_DELAY_FACTOR)).await;
         }
     }
+}
+
+fn has_udp_frontend(snapshot: &MapSnapshot) -> bool {
+    snapshot.frontends.keys().any(|(_, _, protocol)| *protocol == Protocol::Udp)
 }
 
 /// Returns the scan's CPU time.
@@ -87,6 +93,7 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     if shared.outboxes().is_empty() {
         return Ok(());
     }
+
     let snapshot = shared.snapshot();
     let mut finder = Finder::new(&snapshot);
 
