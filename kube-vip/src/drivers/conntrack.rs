@@ -83,6 +83,7 @@ impl Driver for Conntrack {
                 self.sweep = Some(spawn_blocking(move || delete_unanswered(&ports)));
             }
         }
+
         self.new_ports.retain(|_, age| SWEEP_SECONDS.iter().any(|second| second > age));
         done()
     }

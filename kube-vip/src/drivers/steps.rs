@@ -1,5 +1,6 @@
 //! What each of these drivers does in the steps of a transition.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_base::CowSet;
@@ -11,7 +12,7 @@ use super::dataplane::{self, Changes, Fence, MapSnapshot};
 use super::peers::Peers;
 use super::proxy::Proxies;
 use super::{Driver, Outcome, Step, Transition, done};
-use crate::config::Holding;
+use crate::config::{Config, Holding};
 use crate::plan::{self, Desired, HeldAddress, OpenFlows};
 
 /// If more addresses than this are new, only the urgent ones are added before the switch.
@@ -26,26 +27,21 @@ impl Driver for Addresses {
         let Transition { config, view, from, to, has_programs, .. } = *transition;
         if config.election.fails_over() {
             let config = Arc::clone(config);
-            self.take_over(Box::new(move |link, address| {
-                let is_its = || config.interface_of(address).is_some_and(|name| name == link);
-                config.vips.get(address).is_some_and(|vip| match vip.holding {
-                    _ if config.tunnel(address).is_some_and(|it| it.name == link) => true,
-                    Holding::Interface => is_its(),
-                    Holding::Device(name) => name == link || is_its(),
-                    Holding::Nowhere => false,
-                })
-            }));
+            self.take_over(Box::new(move |link, address| is_vip_link(&config, link, address)));
         }
+
         let routing = config.routing.as_ref();
         let is_awaited = config.awaits_restart();
         let were_limited = self.are_limited();
-        self.limit(!has_programs && !is_awaited || to.dataplane.addresses_expire);
+        self.limit((!has_programs && !is_awaited) || to.dataplane.addresses_expire);
         let is_audit = transition.is_audit || were_limited != self.are_limited();
         self.set_global_scope(routing.is_some_and(|routing| routing.global_scope));
+
         // Adding thousands of addresses takes seconds, and the eBPF programs can balance without them.
         outcome.postponed = has_programs
             && to.addresses.difference(&from.addresses).nth(MAX_EAGER_ADDRESSES).is_some();
         let urgent = outcome.postponed.then(|| plan::unbalanced(&to.addresses, &view.ports));
+
         Box::pin(async move {
             let report = match urgent {
                 Some(urgent) => Addresses::build(self, &urgent).await,
@@ -53,10 +49,12 @@ impl Driver for Addresses {
                 None => self.build_from(&from.addresses, &to.addresses).await,
             };
             record_added(report, outcome);
+
             // The switch lifts the fence of a removed VIP, and the kernel would answer for its address.
-            let report = match transition.may_have_leftovers() {
-                true => self.retain(|held| !transition.unfences(held)).await,
-                false => self.retire_from(&from.addresses, &transition.fenced_addresses()).await,
+            let report = if transition.may_have_leftovers() {
+                self.retain(|held| !transition.unfences(held)).await
+            } else {
+                self.retire_from(&from.addresses, &transition.fenced_addresses()).await
             };
             outcome.fail(report.errors);
         })
@@ -72,9 +70,11 @@ impl Driver for Addresses {
             if outcome.postponed {
                 record_added(Addresses::build(self, wanted).await, outcome);
             }
-            let report = match transition.is_audit {
-                true => Addresses::retire(self, wanted).await,
-                false => self.retire_from(&transition.fenced_addresses(), wanted).await,
+
+            let report = if transition.is_audit {
+                Addresses::retire(self, wanted).await
+            } else {
+                self.retire_from(&transition.fenced_addresses(), wanted).await
             };
             outcome.fail(report.errors);
         })
@@ -97,7 +97,7 @@ impl Driver for Addresses {
 impl Transition<'_> {
     /// Whether the host may have addresses that the last plan does not list, as after a killed agent.
     fn may_have_leftovers(&self) -> bool {
-        self.is_retry || self.is_audit && self.from.dataplane.vips.is_empty()
+        self.is_retry || (self.is_audit && self.from.dataplane.vips.is_empty())
     }
 
     /// Whether the switch would leave this address without a fence. Routed addresses never have one.
@@ -114,6 +114,21 @@ impl Transition<'_> {
             }
         }
         addresses
+    }
+}
+
+/// Whether `address` is a VIP that the configuration may put on `link`.
+fn is_vip_link(config: &Config, link: &str, address: &IpAddr) -> bool {
+    let Some(vip) = config.vips.get(address) else { return false };
+    if config.tunnel(address).is_some_and(|tunnel| tunnel.name == link) {
+        return true;
+    }
+
+    let is_its_interface = || config.interface_of(address).is_some_and(|name| name == link);
+    match vip.holding {
+        Holding::Interface => is_its_interface(),
+        Holding::Device(name) => name == link || is_its_interface(),
+        Holding::Nowhere => false,
     }
 }
 
@@ -175,6 +190,7 @@ impl Driver for dataplane::Driver {
             }
             Err(error) => outcome.fail([error]),
         }
+
         let at_tc = self.attachments().filter(|(_, attachment)| attachment.has_tc_ingress());
         outcome.tc_interfaces = at_tc.map(|(_, attachment)| attachment.uplink.index).collect();
     }

@@ -24,6 +24,7 @@ impl Addresses {
             report.added.extend(added);
             return report;
         }
+
         self.foreign.retain(|address| to.contains(address));
         Report { added, foreign: self.foreign.iter().cloned().collect(), ..Report::default() }
     }
@@ -72,6 +73,7 @@ impl Addresses {
             let index = if_nametoindex(held.interface.as_str()).ok()?;
             // An address that this process did not add may belong to another program.
             self.added.get(&(index, held.address))?;
+
             let message = entry::message(index, held.address, self.tag, u32::MAX);
             let message = RouteNetlinkMessage::DelAddress(message);
             Requests::open().ok()?.change("remove an address", message, 0).await.ok()?;
@@ -83,5 +85,6 @@ impl Addresses {
 }
 
 fn single_batch<'a>(all: impl Iterator<Item = &'a HeldAddress>) -> Option<Vec<&'a HeldAddress>> {
-    Some(all.take(BATCH_SIZE + 1).collect::<Vec<_>>()).filter(|all| all.len() <= BATCH_SIZE)
+    let batch: Vec<_> = all.take(BATCH_SIZE + 1).collect();
+    (batch.len() <= BATCH_SIZE).then_some(batch)
 }

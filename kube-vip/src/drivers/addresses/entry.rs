@@ -27,12 +27,14 @@ pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> Addr
         // The election ensures uniqueness; duplicate address detection would only add seconds of delay.
         flags |= AddressFlags::Nodad;
     }
+
     // A deprecated address accepts traffic but is not chosen as the source of new connections (RFC 6724 §5, rule 3).
     // Linux has no such rule for IPv4, but skips a /32 because it shares no subnet with any next hop
     // (`inet_select_addr` in net/ipv4/devinet.c).
     let mut lifetime = CacheInfo::default();
     lifetime.ifa_preferred = 0;
     lifetime.ifa_valid = valid;
+
     message.attributes = vec![
         AddressAttribute::Local(address),
         AddressAttribute::Address(address),
@@ -65,7 +67,10 @@ pub(super) struct Entry {
 impl Entry {
     pub(super) fn read(message: AddressMessage) -> Option<Self> {
         let address = local_address(&message)?;
-        let (mut flags, mut metric, mut protocol) = (AddressFlags::empty(), None, None);
+
+        let mut flags = AddressFlags::empty();
+        let mut metric = None;
+        let mut protocol = None;
         let mut valid = u32::MAX;
         for attribute in &message.attributes {
             match attribute {
@@ -76,6 +81,7 @@ impl Entry {
                 _ => {}
             }
         }
+
         Some(Self { message, address, flags, metric, protocol, valid })
     }
 

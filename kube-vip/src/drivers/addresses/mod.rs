@@ -88,7 +88,7 @@ pub struct Addresses {
     /// The shutdown signal, once received.
     shutdown: watch::Receiver<Option<SignalKind>>,
     /// Identifies floating VIPs.
-    moving: FloatingVipFilter,
+    is_floating: FloatingVipFilter,
 }
 
 /// Returns whether an address on an interface is a VIP that moves between hosts.
@@ -97,6 +97,7 @@ pub type FloatingVipFilter = Box<dyn Fn(&str, &IpAddr) -> bool + Send + Sync>;
 impl Addresses {
     /// `instance` distinguishes agents on one host, and must stay the same across restarts.
     pub fn new(instance: &str) -> Self {
+        let (_, shutdown) = watch::channel(None);
         Self {
             tag: tag(instance),
             limited: false,
@@ -105,8 +106,8 @@ impl Addresses {
             added: BTreeMap::new(),
             foreign: BTreeSet::new(),
             progress: watch::Sender::new(Instant::now()),
-            shutdown: watch::channel(None).1,
-            moving: Box::new(|_, _| false),
+            shutdown,
+            is_floating: Box::new(|_, _| false),
         }
     }
 
@@ -121,8 +122,8 @@ impl Addresses {
     }
 
     /// Sets the predicate for floating VIPs. One that another program left on this host is adopted.
-    pub fn take_over(&mut self, moving: FloatingVipFilter) {
-        self.moving = moving;
+    pub fn take_over(&mut self, is_floating: FloatingVipFilter) {
+        self.is_floating = is_floating;
     }
 
     /// Sets whether addresses expire a few seconds after the last [`Addresses::build`]. Otherwise a crash leaves the
@@ -201,21 +202,42 @@ impl Addresses {
     ) -> Result<u32, NetlinkError> {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
-        let places = index_entries(&entries);
-        let leading = self.interfaces_with_vip_first(&entries);
-        let (mut missing, mut interfaces) = (Vec::new(), BTreeMap::new());
+        let present = index_entries(&entries);
+        let vip_first = self.interfaces_with_vip_first(&entries);
+        let (additions, lifetime) = self.find_additions(desired, &present, &vip_first, report);
+
+        let changed = self.add_all(&requests, &additions, report).await;
+        self.foreign.retain(|address| desired.contains(address));
+        if !changed.is_empty() {
+            self.verify(&list(&requests).await?, changed, report);
+        }
+        Ok(lifetime)
+    }
+
+    /// Returns the addresses to add or replace, and the shortest remaining lifetime of our other ones.
+    fn find_additions<'a>(
+        &mut self,
+        desired: &'a CowSet<HeldAddress>,
+        present: &AddressIndex<'a>,
+        vip_first: &BTreeSet<u32>,
+        report: &mut Report,
+    ) -> (Vec<Addition<'a>>, u32) {
+        let mut additions = Vec::new();
         let mut lifetime = LIFETIME;
+        let mut interfaces = BTreeMap::new();
         for wanted in desired.iter() {
             let name = wanted.interface.as_str();
             let index = match *interfaces.entry(name).or_insert_with(|| if_nametoindex(name)) {
                 Ok(index) => index,
                 Err(errno) => {
-                    let (wanted, cause) = (wanted.clone(), errno.into());
-                    report.errors.push(AddressError::Interface { wanted, cause });
+                    let error =
+                        AddressError::Interface { wanted: wanted.clone(), cause: errno.into() };
+                    report.errors.push(error);
                     continue;
                 }
             };
-            let found = places.get(&(index, wanted.address));
+
+            let found = present.get(&(index, wanted.address)).copied();
             let flags = match found {
                 Some(entry) if self.is_orphaned_vip(name, entry) => {
                     info!(address = %wanted.address, interface = name, "adopted a VIP left by another program");
@@ -225,32 +247,45 @@ impl Addresses {
                     self.record_foreign(wanted, report);
                     continue;
                 }
-                Some(entry) if self.is_up_to_date(entry) && !leading.contains(&index) => {
+                Some(entry) if self.is_up_to_date(entry) && !vip_first.contains(&index) => {
                     lifetime = lifetime.min(entry.valid_lifetime());
                     continue;
                 }
                 Some(_) => NLM_F_CREATE | NLM_F_REPLACE,
                 None => NLM_F_CREATE | NLM_F_EXCL,
             };
-            missing.push((wanted, index, flags));
+
+            let is_misplaced = wanted.address.is_ipv4() && vip_first.contains(&index);
+            let misplaced = if is_misplaced { found } else { None };
+            additions.push(Addition { wanted, index, flags, misplaced });
         }
+        (additions, lifetime)
+    }
+
+    /// Returns the added addresses, each with its ifindex.
+    async fn add_all<'a>(
+        &self,
+        requests: &Requests,
+        additions: &[Addition<'a>],
+        report: &mut Report,
+    ) -> Vec<(&'a HeldAddress, u32)> {
         let mut changed = Vec::new();
-        for some in missing.chunks(BATCH_SIZE) {
+        for batch in additions.chunks(BATCH_SIZE) {
             if self.shutdown.borrow().is_some() {
                 break;
             }
-            let added = some.iter().map(|(wanted, index, flags)| async {
-                if wanted.address.is_ipv4()
-                    && leading.contains(index)
-                    && let Some(entry) = places.get(&(*index, wanted.address))
-                {
+
+            let added = batch.iter().map(|addition| async {
+                if let Some(entry) = addition.misplaced {
                     // Re-adding the VIP moves it behind the interface's own address.
                     let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
                     let _ = requests.change("move an address", message, 0).await;
                 }
-                (*wanted, *index, self.add(&requests, wanted, *index, *flags).await)
+                self.add(requests, addition.wanted, addition.index, addition.flags).await
             });
-            for (wanted, index, result) in join_all(added).await {
+            let results = join_all(added).await;
+
+            for (&Addition { wanted, index, .. }, result) in batch.iter().zip(results) {
                 match result {
                     Ok(()) => changed.push((wanted, index)),
                     // Another process added it first; the next call checks its marks.
@@ -262,11 +297,7 @@ impl Addresses {
             }
             self.progress.send_replace(Instant::now());
         }
-        self.foreign.retain(|address| desired.contains(address));
-        if !changed.is_empty() {
-            self.verify(&list(&requests).await?, changed, report);
-        }
-        Ok(lifetime)
+        changed
     }
 
     /// Checks that the added addresses appear in a fresh dump.
@@ -276,10 +307,11 @@ impl Addresses {
         changed: Vec<(&HeldAddress, u32)>,
         report: &mut Report,
     ) {
-        let places = index_entries(entries);
+        let present = index_entries(entries);
         let are_most = 2 * changed.len() > self.added.len();
+
         for (wanted, index) in changed {
-            let Some(entry) = places.get(&(index, wanted.address)) else {
+            let Some(entry) = present.get(&(index, wanted.address)) else {
                 report.errors.push(AddressError::Lost { wanted: wanted.clone() });
                 continue;
             };
@@ -287,6 +319,7 @@ impl Addresses {
             self.foreign.remove(wanted);
             report.added.push(wanted.clone());
         }
+
         if are_most {
             pack(&mut self.added);
         }
@@ -299,33 +332,50 @@ impl Addresses {
     ) -> Result<(), NetlinkError> {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
-        let places = index_entries(&entries);
-        self.added.retain(|place, _| places.contains_key(place));
+        let present = index_entries(&entries);
+        self.added.retain(|place, _| present.contains_key(place));
+
         // Interface names are cached, because each lookup takes three system calls.
-        let (mut names, mut gone) = (BTreeMap::new(), Vec::new());
+        let mut names = BTreeMap::new();
+        let mut unwanted = Vec::new();
         for entry in entries.iter().filter(|entry| self.owns(entry) || entry.is_unmarked_host()) {
-            let name = names.entry(entry.index()).or_insert_with_key(|it| if_indextoname(*it));
+            let name =
+                names.entry(entry.index()).or_insert_with_key(|index| if_indextoname(*index));
             // A deleted interface has no addresses left.
             let Ok(name) = name else { continue };
             let name = name.to_string_lossy();
+
             let is_orphaned_vip = self.is_orphaned_vip(&name, entry);
             let held = HeldAddress { interface: (&*name).into(), address: entry.address() };
-            if is_kept(&held) || !is_orphaned_vip && !self.owns(entry) {
+            if is_kept(&held) || (!is_orphaned_vip && !self.owns(entry)) {
                 continue;
             }
+
             if is_orphaned_vip {
                 let HeldAddress { address, interface } = &held;
                 warn!(%address, %interface, "removing a VIP left by another program, because this host does not own it");
             }
-            gone.push((entry, held));
+            unwanted.push((entry, held));
         }
-        for some in gone.chunks(BATCH_SIZE) {
-            let removed = some.iter().map(|(entry, held)| async {
+
+        self.remove_all(&requests, &unwanted, report).await;
+        Ok(())
+    }
+
+    async fn remove_all(
+        &mut self,
+        requests: &Requests,
+        unwanted: &[(&Entry, HeldAddress)],
+        report: &mut Report,
+    ) {
+        for batch in unwanted.chunks(BATCH_SIZE) {
+            let removed = batch.iter().map(|(entry, held)| async {
                 let action = format!("remove {} from {}", held.address, held.interface);
                 let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
                 requests.change(&action, message, 0).await
             });
-            for ((entry, held), result) in some.iter().zip(join_all(removed).await) {
+
+            for ((entry, held), result) in batch.iter().zip(join_all(removed).await) {
                 let held = held.clone();
                 match result {
                     Ok(()) => {
@@ -338,32 +388,33 @@ impl Addresses {
             }
             self.progress.send_replace(Instant::now());
         }
-        Ok(())
     }
 
     /// Whether the address has our marks, or has none and was added by this process.
     fn owns(&self, entry: &Entry) -> bool {
-        let added = || self.added.contains_key(&(entry.index(), entry.address()));
-        entry.is_marked(self.tag) || !entry.has_marks() && added()
+        let place = (entry.index(), entry.address());
+        entry.is_marked(self.tag) || (!entry.has_marks() && self.added.contains_key(&place))
     }
 
     /// Whether the address is a floating VIP that another program left behind.
     fn is_orphaned_vip(&self, interface: &str, entry: &Entry) -> bool {
-        entry.is_unmarked_host() && !self.owns(entry) && (self.moving)(interface, &entry.address())
+        entry.is_unmarked_host()
+            && !self.owns(entry)
+            && (self.is_floating)(interface, &entry.address())
     }
 
     /// The interfaces on which one of our VIPs precedes the node's own IPv4 address. The kubelet and CNI plugins
     /// treat the first address as the node's.
     fn interfaces_with_vip_first(&self, entries: &[Entry]) -> BTreeSet<u32> {
-        let mut first = BTreeMap::new();
-        let mut leading = BTreeSet::new();
+        let mut is_first_ours = BTreeMap::new();
+        let mut interfaces = BTreeSet::new();
         for entry in entries.iter().filter(|entry| entry.address().is_ipv4()) {
-            let is_ours = *first.entry(entry.index()).or_insert_with(|| self.owns(entry));
+            let is_ours = *is_first_ours.entry(entry.index()).or_insert_with(|| self.owns(entry));
             if is_ours && !entry.is_host() {
-                leading.insert(entry.index());
+                interfaces.insert(entry.index());
             }
         }
-        leading
+        interfaces
     }
 
     fn is_up_to_date(&self, entry: &Entry) -> bool {
@@ -401,12 +452,21 @@ impl Addresses {
     }
 }
 
+/// An address to add or replace.
+struct Addition<'a> {
+    wanted: &'a HeldAddress,
+    index: u32,
+    /// The flags of the netlink request.
+    flags: u16,
+    /// The existing address, if it precedes the interface's own and must be deleted first.
+    misplaced: Option<&'a Entry>,
+}
+
 /// Addresses by ifindex and IP. If an IP has several prefix lengths, the first entry wins.
 type AddressIndex<'a> = HashMap<(u32, IpAddr), &'a Entry>;
 
 fn index_entries(entries: &[Entry]) -> AddressIndex<'_> {
-    let places = entries.iter().rev().map(|entry| ((entry.index(), entry.address()), entry));
-    places.collect()
+    entries.iter().rev().map(|entry| ((entry.index(), entry.address()), entry)).collect()
 }
 
 async fn list(requests: &Requests) -> Result<Vec<Entry>, NetlinkError> {
