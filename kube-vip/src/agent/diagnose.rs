@@ -134,16 +134,17 @@ pub(super) async fn diagnose_agent(reader: &Reader) -> Vec<Condition> {
 }
 
 pub(super) async fn conditions(reader: Reader, scope: Scope) -> ConditionsResponse {
-    if scope == Scope::Host {
-        return ConditionsResponse::Conditions(reader.read(None).await.conditions.all().to_vec());
-    }
-    if scope == Scope::Probed {
-        return ConditionsResponse::Conditions(diagnose_agent(&reader).await);
-    }
-
-    let mut known = Vec::new();
-    status::add_conditions(&mut known, &*reader.read(None).await);
-    ConditionsResponse::Conditions(Condition::rank(known))
+    let conditions = match scope {
+        Scope::Warnings { service } => reader.read(service.as_deref()).await.warnings(),
+        Scope::Host => reader.read(None).await.conditions.all().to_vec(),
+        Scope::Probed => diagnose_agent(&reader).await,
+        Scope::Known => {
+            let mut known = Vec::new();
+            status::add_conditions(&mut known, &*reader.read(None).await);
+            Condition::rank(known)
+        }
+    };
+    ConditionsResponse::Conditions(conditions)
 }
 
 pub(crate) async fn file(mut config: Config) -> Result<Vec<Condition>> {

@@ -110,7 +110,7 @@ impl Drivers {
         }
 
         for failure in &outcome.failures {
-            warn!("{failure}");
+            warn!("{}", failure.message);
         }
 
         for ifindex in outcome.qdiscs {

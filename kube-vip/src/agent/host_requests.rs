@@ -95,7 +95,7 @@ async fn reload(reader: &Reader) -> Result<HostResponse> {
         bail!("the previous configuration stays active: {reason}");
     }
     if let Some(failure) = state.failures.first() {
-        bail!("the file is active, but not all of it works: {failure}");
+        bail!("the file is active, but not all of it works: {}", failure.message);
     }
     Ok(HostResponse::Done)
 }

@@ -34,7 +34,7 @@ use crate::status::api::{ConnectionEvents, PathEvents};
 use crate::status::history::conflicts::Conflicts;
 use crate::status::history::owners::Owners;
 use crate::status::history::peer_macs::PeerMacs;
-use crate::status::{HttpServer, VrrpStatus};
+use crate::status::{Condition, HttpServer, VrrpStatus};
 use crate::view::{Mac, Probes, View};
 
 /// State private to the main loop.
@@ -102,7 +102,7 @@ pub(super) struct State {
     pub(super) cluster: Option<Cluster>,
     pub(super) api: Option<Access>,
     /// Errors of the last reconciliation.
-    pub(super) failures: Vec<String>,
+    pub(super) failures: Vec<Condition>,
     /// Notices about VIPs that were on this host before the agent started.
     pub(super) foreign_addresses: Vec<String>,
     /// Raft state, with quorum election.

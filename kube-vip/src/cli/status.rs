@@ -110,13 +110,15 @@ impl StatusCommand {
             (_, service) => Brief::whole(status::fetch_service(dir, instance, service)?),
         };
 
-        let mut conditions = Vec::new();
+        let mut warnings = None;
         if !brief.status.warnings.is_empty() {
             // An older agent refuses this request.
-            conditions = status::fetch_conditions(dir, instance, Scope::Host).unwrap_or_default();
+            let scope = Scope::Warnings { service: self.service.clone() };
+            warnings = status::fetch_conditions(dir, instance, scope).ok();
         }
+
         let servers = status::fetch_servers(dir, instance, &brief.status);
-        Ok(status::render_brief(&brief.status, brief.omitted, &conditions, &servers, style))
+        Ok(status::render_brief(&brief.status, brief.omitted, warnings.as_deref(), &servers, style))
     }
 
     /// Renders each instance's status, skipping those without the requested Service if another has it.

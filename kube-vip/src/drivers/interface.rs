@@ -9,6 +9,7 @@ use kube_vip_kubernetes::events::Event;
 use super::dataplane::{Fence, MapSnapshot};
 use crate::config::Config;
 use crate::plan::{Desired, HeldAddress};
+use crate::status::condition::{Code, Condition, HOST};
 use crate::view::View;
 
 pub(crate) type Step<'a> = BoxFuture<'a, ()>;
@@ -67,7 +68,7 @@ pub(crate) struct Transition<'a> {
 #[derive(Default)]
 pub(crate) struct Outcome {
     /// Errors that make the agent unready and are retried. A failure does not stop the other drivers.
-    pub(crate) failures: Vec<String>,
+    pub(crate) failures: Vec<Condition>,
     /// For the Kubernetes API.
     pub(crate) events: Vec<Event>,
     /// VIPs that were on this host before the agent.
@@ -87,6 +88,12 @@ pub(crate) struct Outcome {
 impl Outcome {
     /// Records errors, each with its causes on one line.
     pub(crate) fn fail(&mut self, errors: impl IntoIterator<Item = impl Into<anyhow::Error>>) {
-        self.failures.extend(errors.into_iter().map(|error| format!("{:#}", error.into())));
+        self.fail_with(errors.into_iter().map(|error| format!("{:#}", error.into())));
+    }
+
+    pub(crate) fn fail_with(&mut self, messages: impl IntoIterator<Item = String>) {
+        for message in messages {
+            self.failures.push(Code::ReconcileFailed.about(HOST, message));
+        }
     }
 }

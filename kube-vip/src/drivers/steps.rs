@@ -150,7 +150,7 @@ impl Driver for Proxies {
 
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         self.configure(transition.config);
-        outcome.failures.extend(self.start_listeners(&transition.to.proxies));
+        outcome.fail_with(self.start_listeners(&transition.to.proxies));
     }
 
     /// Runs after the removal of the addresses.

@@ -55,8 +55,13 @@ pub(crate) trait Feature: Driver {
     }
 
     /// Why the agent is not ready.
-    fn unready(&self, _: &Applied<'_>) -> Option<String> {
+    fn unready(&self, _: &Applied<'_>) -> Option<Condition> {
         None
+    }
+
+    /// What `kube-vip status` prints below its tables: the message of each, with its severity.
+    fn warnings(&self, _: &Applied<'_>) -> Vec<Condition> {
+        Vec::new()
     }
 
     fn report(&self, _: &Applied<'_>, _: &mut Status) {}

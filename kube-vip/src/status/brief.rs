@@ -141,20 +141,17 @@ mod tests {
             Code::LinkDown.about(HOST, "no link"),
             Code::FirewallRuleBypassed.about(HOST, "a rule"),
         ];
-        let warnings = ["no link", "a rule", "unknown"].map(String::from).into();
+        let warnings = ["no link", "a rule"].map(String::from).into();
         let status = Status { warnings, ..example() };
 
         let printed = render_brief(
             &status,
             Omitted::default(),
-            &conditions,
+            Some(&conditions),
             &ServerReport::default(),
             Style::default(),
         );
-        assert!(
-            printed.contains("error: no link\nwarning: a rule\nwarning: unknown\n"),
-            "{printed}"
-        );
+        assert!(printed.contains("error: no link\nwarning: a rule\n"), "{printed}");
     }
 
     #[tokio::test]
@@ -178,7 +175,7 @@ mod tests {
         let Brief { status, omitted } = Brief::of(long).await;
         assert!(status.services.len() < 300 && status.frontends.len() < 300);
         let printed =
-            render_brief(&status, omitted, &[], &ServerReport::default(), Style::default());
+            render_brief(&status, omitted, None, &ServerReport::default(), Style::default());
         assert!(printed.contains("Rare"), "{printed}");
         assert_eq!(printed, render(&whole, Style::default()));
     }

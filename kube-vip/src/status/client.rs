@@ -148,7 +148,7 @@ pub(crate) fn fetch_conditions(
     match round_trip(dir, instance, &request, DIAGNOSIS_TIMEOUT, parse)? {
         ConditionsResponse::Conditions(conditions) => Ok(conditions),
         // An older agent has only findings.
-        ConditionsResponse::Refused(_) if scope == Scope::Probed => {
+        ConditionsResponse::Refused(_) if request.conditions == Scope::Probed => {
             Ok(fetch_findings(dir, instance)?.into_iter().map(Condition::from).collect())
         }
         ConditionsResponse::Refused(reason) => Err(RequestError::Refused(reason)),

@@ -29,7 +29,7 @@ pub(crate) trait Report: Default + Serialize + DeserializeOwned {
             }
             (Ok(_), None) => {}
             (Err(error), _) => {
-                status.warnings.push(format!("failed to report {}: {error}", Self::FIELD));
+                tracing::warn!(%error, field = Self::FIELD, "failed to add a feature's report to the status");
             }
         }
     }

@@ -31,10 +31,10 @@ impl Agent {
 
         let needs_ipv6 = state.config.limits.ipv6;
         let is_loading = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
-        outcome.failures.extend(self.ipv6_upgrade.refused.clone());
+        outcome.fail_with(self.ipv6_upgrade.refused.clone());
 
         // Only an attempt shows whether the kernel may forward.
-        self.set_arp_sysctls(state, &mut outcome.failures);
+        self.set_arp_sysctls(state, outcome);
         let forwarding = self.enable_forwarding(state);
 
         // One copy, or the plan could lose a next hop whose silence is not timed.
@@ -45,7 +45,7 @@ impl Agent {
         Observed { hops, forwarding, is_loading }
     }
 
-    fn set_arp_sysctls(&mut self, state: &State, failures: &mut Vec<String>) {
+    fn set_arp_sysctls(&mut self, state: &State, outcome: &mut Outcome) {
         let config = &state.config;
         let uplinks: Vec<_> = config.interfaces().collect();
 
@@ -53,19 +53,19 @@ impl Agent {
         for vip in config.vips.records().filter(|vip| vip.macvlan.is_some()) {
             macvlan_parents.extend(config.interface_for(vip));
         }
-        failures.extend(self.sysctls.set_arp_announce(&uplinks, !macvlan_parents.is_empty()));
+        outcome.fail_with(self.sysctls.set_arp_announce(&uplinks, !macvlan_parents.is_empty()));
 
         if config.vips.records().any(|vip| !vip.is_routed()) {
             self.sources.look_for_arp_flux(&uplinks);
         }
         let answering = self.sources.arp_flux.borrow_and_update().clone();
-        failures.extend(self.sysctls.set_arp_ignore(&answering));
+        outcome.fail_with(self.sysctls.set_arp_ignore(&answering));
 
         if config.features.rules.iter().any(|(vip, rule)| vip.is_ipv4() && rule.is_confined) {
-            failures.extend(self.sysctls.confine_arp(&self.sources.links.borrow()));
+            outcome.fail_with(self.sysctls.confine_arp(&self.sources.links.borrow()));
         }
         if state.drivers.dataplane.has_rules() {
-            failures.extend(self.sysctls.set_arp_ignore(macvlan_parents));
+            outcome.fail_with(self.sysctls.set_arp_ignore(macvlan_parents));
         }
     }
 

@@ -27,7 +27,7 @@ impl Agent {
 
         for failure in &outcome.failures {
             if !state.failures.contains(failure) {
-                error!("{failure}");
+                error!("{}", failure.message);
             }
         }
         log_all_down(&state.desired, &desired);

@@ -31,7 +31,7 @@ impl HostConditions {
     pub(in crate::agent) fn of(state: &State) -> Self {
         let mut all = Self::default();
         all.add_configuration(state);
-        all.add(Code::ReconcileFailed, &state.failures);
+        all.0.extend_from_slice(&state.failures);
         all.add_election(state);
         all.add_host(state);
 
@@ -65,8 +65,9 @@ impl HostConditions {
         AgentHealth { broken: broken.map(text), unready: self.blocking().next().map(text) }
     }
 
-    pub(super) fn warnings(&self) -> Vec<String> {
-        self.0.iter().filter(|condition| is_warning(condition)).map(text).collect()
+    pub(super) fn warnings(&self) -> Vec<Condition> {
+        let warnings = self.0.iter().filter(|condition| is_warning(condition));
+        warnings.map(|warning| Condition { message: text(warning), ..warning.clone() }).collect()
     }
 
     pub(super) fn notices(&self) -> Vec<String> {
@@ -119,7 +120,7 @@ impl HostConditions {
 
         self.add(Code::OtherLinkDown, view.dead_links().problems(&view.links));
         self.add(Code::FirewallRuleBypassed, &state.firewall_warnings);
-        self.add(Code::DeliveryRulesFailed, state.drivers.dataplane.delivery_warning());
+        self.0.extend(state.drivers.dataplane.delivery_condition());
         self.add(Code::ForeignAddress, &state.foreign_addresses);
         self.add(Code::StrictReversePath, reverse_path::notices(config.interfaces()));
     }
@@ -131,10 +132,7 @@ impl HostConditions {
             self.0.push(condition.with_severity(Severity::Note));
         }
 
-        self.add(Code::DataPlaneBroken, driver.trouble());
-        self.add(Code::BridgePortUnprotected, driver.port_errors());
-        self.add(Code::TableNearlyFull, driver.capacity_warning());
-        self.add(Code::FlowsEvicted, driver.eviction_warning());
+        self.0.extend(driver.conditions());
         self.0.extend(no_service_proxy(state));
 
         let Balancer::Nobody(reason) = driver.balancer() else { return };
@@ -154,13 +152,11 @@ impl HostConditions {
     fn add_announcements(&mut self, state: &State) {
         let applied = state.applied();
         for feature in &state.drivers.features {
-            self.add(Code::FeatureFailed, feature.unready(&applied));
+            self.0.extend(feature.unready(&applied));
         }
 
         for announcer in &state.drivers.announcers {
-            let code =
-                if announcer.is_heard() { Code::AnnouncementFailed } else { Code::NotAnnouncing };
-            self.add(code, announcer.trouble());
+            self.0.extend(announcer.condition());
         }
     }
 

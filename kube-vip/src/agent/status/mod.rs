@@ -39,9 +39,9 @@ use crate::features::Applied;
 use crate::linux::process::{self, Usage};
 use crate::plan;
 use crate::status::{
-    ClientsPath, ClientsStatus, ConfigStatus, DataPlaneKind, DataPlaneStatus, EgressMode,
-    FenceStatus, FenceStrength, ProcessStatus, ReplicationHostStatus, ReplicationStatus,
-    ReplyDeviceStatus, Status, TableStatus, UplinkStatus, XdpMode, version,
+    ClientsPath, ClientsStatus, Condition, ConfigStatus, DataPlaneKind, DataPlaneStatus,
+    EgressMode, FenceStatus, FenceStrength, ProcessStatus, ReplicationHostStatus,
+    ReplicationStatus, ReplyDeviceStatus, Status, TableStatus, UplinkStatus, XdpMode, version,
 };
 
 /// Builds the full status, reading counters from the kernel.
@@ -67,6 +67,19 @@ fn summary(
         feature.report(&applied, &mut status);
     }
     status
+}
+
+fn warnings(
+    state: &State,
+    conditions: &HostConditions,
+    selection: Option<&BTreeSet<String>>,
+) -> Vec<Condition> {
+    let mut warnings = conditions.warnings();
+    let applied = Applied { selection, ..state.applied() };
+    for feature in &state.drivers.features {
+        warnings.extend(feature.warnings(&applied));
+    }
+    warnings
 }
 
 fn without_features(state: &State, conditions: &HostConditions) -> Status {
@@ -102,7 +115,6 @@ fn without_features(state: &State, conditions: &HostConditions) -> Status {
             .map(|(name, (used, capacity))| TableStatus { name: name.to_owned(), used, capacity })
             .collect(),
         counters: counters(state),
-        warnings: conditions.warnings(),
         notices: conditions.notices(),
         ..Status::default()
     }

@@ -10,7 +10,7 @@ use kube_vip_kubernetes::pools::Obstacles;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
-use super::{HostConditions, conflicts, parts, quorum, summary};
+use super::{HostConditions, conflicts, parts, quorum, summary, warnings};
 use crate::agent::state::State;
 use crate::config::Config;
 use crate::connections::Monitor;
@@ -42,6 +42,8 @@ pub(in crate::agent) struct Snapshot {
     /// The peers whose agents are connected.
     pub(in crate::agent) reached: BTreeSet<String>,
     pub(in crate::agent) conditions: HostConditions,
+    /// The conditions behind the `warnings` of the status.
+    warnings: Vec<Condition>,
     /// The status without the lists that grow with the number of Services.
     pub(in crate::agent) summary: Status,
     pub(super) main_lease: Option<String>,
@@ -85,6 +87,7 @@ impl Snapshot {
                 .map(|cluster| cluster.options.installation.clone())
                 .unwrap_or_default(),
             reached: state.reached_peers(),
+            warnings: warnings(state, &conditions, selection.as_ref()),
             summary: summary(state, &conditions, selection.as_ref()),
             conditions,
             main_lease: cluster.and_then(|cluster| cluster.lease.clone()),
@@ -105,8 +108,14 @@ impl Snapshot {
     /// The summary, with its age if it is not current.
     pub(super) fn head(&self) -> Status {
         let mut status = self.summary.clone();
-        status.warnings.extend(self.outdated().as_ref().map(Condition::summary));
+        status.warnings = self.warnings().into_iter().map(|warning| warning.message).collect();
         status
+    }
+
+    pub(in crate::agent) fn warnings(&self) -> Vec<Condition> {
+        let mut warnings = self.warnings.clone();
+        warnings.extend(self.outdated().map(Condition::summarised));
+        warnings
     }
 
     pub(super) fn outdated(&self) -> Option<Condition> {

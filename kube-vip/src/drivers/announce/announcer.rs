@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use super::bgp::SessionReport;
 use crate::config::Config;
 use crate::plan::Announcements;
+use crate::status::condition::{Code, Condition, HOST};
 
 /// A mechanism that advertises VIPs to the network.
 pub trait Announcer: Send + Sync {
@@ -38,4 +39,11 @@ pub trait Announcer: Send + Sync {
 
     /// Withdraws everything; nothing is sent afterwards.
     fn stop(&mut self) -> BoxFuture<'_, ()>;
+}
+
+impl dyn Announcer + '_ {
+    pub(crate) fn condition(&self) -> Option<Condition> {
+        let code = if self.is_heard() { Code::AnnouncementFailed } else { Code::NotAnnouncing };
+        Some(code.about(HOST, self.trouble()?))
+    }
 }

@@ -39,6 +39,7 @@ use crate::config::{Config, Limits, LocalClients, TransportAddr};
 use crate::linux::run_dir;
 use crate::plan::delivery::DeliveryPolicy;
 use crate::plan::{DataPlane, OpenFlows};
+use crate::status::condition::{Code, Condition, HOST};
 use crate::view::{Link, View};
 
 /// Together with an address's lifetime, this must stay below [`EXPIRY`].
@@ -223,12 +224,13 @@ impl Driver {
         }
     }
 
-    pub(crate) fn delivery_warning(&self) -> Option<String> {
+    pub(crate) fn delivery_condition(&self) -> Option<Condition> {
         let error = self.kernel.as_ref()?.map_sync.delivery_error()?;
-        Some(format!(
+        let message = format!(
             "failed to write the rules for delivery through netfilter, so kube-proxy translates for \
              this node's Pods: {error}; load nft_nat, nft_chain_nat and nft_ct, or set vip_datapath=fast"
-        ))
+        );
+        Some(Code::DeliveryRulesFailed.about(HOST, message))
     }
 
     /// Makes the programs keep all new flows where any release finds them.
@@ -504,9 +506,24 @@ impl Driver {
         None
     }
 
-    /// Why bridge ports lack their program.
-    pub(crate) fn port_errors(&self) -> impl Iterator<Item = &String> {
-        self.interfaces.bridge_ports.errors()
+    /// What is wrong with the programs and maps. Queries the kernel.
+    pub(crate) fn conditions(&self) -> Vec<Condition> {
+        let mut conditions = Vec::new();
+        if let Some(message) = self.trouble() {
+            conditions.push(Code::DataPlaneBroken.about(HOST, message));
+        }
+        for error in self.interfaces.bridge_ports.errors() {
+            conditions.push(Code::BridgePortUnprotected.about(HOST, error));
+        }
+
+        let Some(kernel) = &self.kernel else { return conditions };
+        if let Some(message) = kernel.map_sync.capacity_warning() {
+            conditions.push(Code::TableNearlyFull.about(HOST, message));
+        }
+        if let Some(message) = kernel.object.maps.flow_tables.eviction_warning() {
+            conditions.push(Code::FlowsEvicted.about(HOST, message));
+        }
+        conditions
     }
 
     /// The mechanism that stops this host from claiming a VIP on `interface` once its lease has expired.
@@ -580,17 +597,9 @@ impl Driver {
         Some(ConnectionCounter::new(&self.kernel.as_ref()?.object.maps.flow_tables))
     }
 
-    pub(crate) fn capacity_warning(&self) -> Option<String> {
-        self.kernel.as_ref()?.map_sync.capacity_warning()
-    }
-
     /// The time after which [`apply`](Self::apply) has work even if the plan is unchanged.
     pub(crate) fn changes_in(&self) -> Option<Duration> {
         self.kernel.as_ref()?.changes_in()
-    }
-
-    pub(crate) fn eviction_warning(&self) -> Option<String> {
-        self.kernel.as_ref()?.object.maps.flow_tables.eviction_warning()
     }
 
     /// The number of established flows that were lost for lack of room.

@@ -103,18 +103,27 @@ impl Feature for EgressFeature {
         view.egress_ports = Arc::clone(&self.ports.borrow());
     }
 
-    fn report(&self, applied: &Applied<'_>, status: &mut Status) {
+    fn warnings(&self, applied: &Applied<'_>) -> Vec<Condition> {
         let config = applied.config;
-        let plan = &applied.desired.egress;
 
+        let mut warnings = Vec::new();
         for (name, service) in &config.egress.services {
             if config.features.strict_egress.contains(name)
                 && applied.selects([&name.to_string()])
                 && let Some(traffic) = dropped_traffic(config, name, service)
             {
-                status.warnings.push(format!("{name}: egress-strict drops its Pods' {traffic}"));
+                let message = format!("{name}: egress-strict drops its Pods' {traffic}");
+                warnings.push(Code::EgressFailed.about(name, message));
             }
+        }
+        warnings
+    }
 
+    fn report(&self, applied: &Applied<'_>, status: &mut Status) {
+        let config = applied.config;
+        let plan = &applied.desired.egress;
+
+        for (name, service) in &config.egress.services {
             let mut error = self.driver.error().or(plan.errors.get(name)).cloned();
             if error.is_none() && plan.is_partial {
                 error = Some("waiting for the API server".to_owned());

@@ -24,6 +24,18 @@ impl Feature for Pools {
         Ok(startup.cluster.and_then(|cluster| cluster.pools.cloned()).map(Self))
     }
 
+    fn warnings(&self, applied: &Applied<'_>) -> Vec<Condition> {
+        let mut warnings = Vec::new();
+        if applied.selection.is_none()
+            && let Some(policy) = &*self.0.policy.borrow()
+        {
+            for problem in &policy.problems {
+                warnings.push(Condition::from(problem).summarised());
+            }
+        }
+        warnings
+    }
+
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let services = self.0.services.borrow().clone().unwrap_or_default();
 
@@ -37,7 +49,6 @@ impl Feature for Pools {
             report.problems = policy.problems.iter().map(Condition::from).collect();
         }
 
-        status.warnings.extend(report.problems.iter().map(Condition::summary));
         report.add_to(status);
     }
 

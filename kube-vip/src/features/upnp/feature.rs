@@ -14,7 +14,7 @@ use crate::drivers::{Driver, Outcome, Step, Transition, done};
 use crate::features::interface::{Applied, Feature, Startup};
 use crate::plan::features::upnp::PortForwards;
 use crate::sources::Change;
-use crate::status::{Code, Condition, Status, Style};
+use crate::status::{Code, Condition, HOST, Status, Style};
 use crate::view::View;
 
 const STORE: &str = "kube-vip-forwards";
@@ -58,6 +58,11 @@ impl Feature for Upnp {
             .retain(|name, _| PortForwards::of(&view.config).ports.contains_key(name));
     }
 
+    fn warnings(&self, _: &Applied<'_>) -> Vec<Condition> {
+        let Some(error) = self.ports.0.records.write_error() else { return Vec::new() };
+        vec![Code::UPnPFailed.about(HOST, error)]
+    }
+
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         for (address, report) in self.reports() {
             add_mappings(status, address, report);
@@ -78,7 +83,6 @@ impl Feature for Upnp {
             });
         }
 
-        status.warnings.extend(records.write_error());
         status.upnp.retain(|mapping| applied.selects([&mapping.service]));
     }
 

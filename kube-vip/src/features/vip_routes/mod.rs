@@ -25,7 +25,7 @@ impl Driver for VipRoutes {
         outcome: &'a mut Outcome,
     ) -> Step<'a> {
         let (wanted, errors) = vip_routes::plan(transition.view, transition.to);
-        outcome.failures.extend(errors);
+        outcome.fail_with(errors);
         Box::pin(async move { self.apply(&wanted, outcome).await })
     }
 

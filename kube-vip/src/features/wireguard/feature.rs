@@ -15,7 +15,7 @@ use crate::features::interface::{Applied, Cleanup, Feature, Startup};
 use crate::plan::Desired;
 use crate::plan::features::wireguard::stranded_services;
 use crate::sources::links::{self, Links};
-use crate::status::{Code, Condition, Status, Style};
+use crate::status::{Code, Condition, HOST, Status, Style};
 
 /// Devices removed per reconciliation, since each waits for RCU. Their link events start the next one.
 const MAX_REMOVALS: usize = 16;
@@ -43,12 +43,12 @@ impl Driver for Tunnels {
             && let Err(error) =
                 block_in_place(|| fence.fence_tunnels(&config.instance, &to.wireguard.ports))
         {
-            outcome.failures.push(format!("failed to fence WireGuard tunnels: {error}"));
+            outcome.fail_with([format!("failed to fence WireGuard tunnels: {error}")]);
         }
 
         Box::pin(async move {
             self.connect(&to.wireguard, is_audit, |vip| fence.is_tunnel_open(vip)).await;
-            outcome.failures.extend(self.errors().map(|(_, error)| error.clone()));
+            outcome.fail_with(self.errors().map(|(_, error)| error.clone()));
 
             let stale = to.wireguard.stale.iter().take(MAX_REMOVALS);
             outcome.fail(Self::retire(self, stale).await.err());
@@ -81,19 +81,37 @@ impl Feature for Tunnels {
     }
 
     /// The agent lacks a tunnel that it needs, or one is down.
-    fn unready(&self, applied: &Applied<'_>) -> Option<String> {
+    fn unready(&self, applied: &Applied<'_>) -> Option<Condition> {
         let wireguard = applied.config.wireguard.as_ref()?;
-        if wireguard.tunnels.is_empty() || applied.config.vips_without_tunnel().next().is_some() {
-            return wireguard.errors.first().cloned();
+        let lacks_tunnel =
+            wireguard.tunnels.is_empty() || applied.config.vips_without_tunnel().next().is_some();
+
+        let error = if lacks_tunnel {
+            wireguard.errors.first().cloned()
+        } else {
+            wireguard.tunnels.values().find_map(|tunnel| describe(self, applied, tunnel).error)
+        };
+        Some(Code::FeatureFailed.about(HOST, error?))
+    }
+
+    fn warnings(&self, applied: &Applied<'_>) -> Vec<Condition> {
+        let Some(wireguard) = &applied.config.wireguard else { return Vec::new() };
+        if wireguard.errors.is_empty() {
+            return Vec::new();
         }
-        wireguard.tunnels.values().find_map(|tunnel| describe(self, applied, tunnel).error)
+
+        let is_blocking = self.unready(applied).is_some();
+        let mut warnings = Vec::new();
+        for error in &wireguard.errors {
+            warnings.push(Code::InvalidConfiguration.about(HOST, error).error_if(is_blocking));
+        }
+        warnings
     }
 
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let Some(wireguard) = &applied.config.wireguard else { return };
         let tunnels = wireguard.tunnels.iter().filter(|(vip, _)| is_selected(applied, **vip));
         status.wireguard = tunnels.map(|(_, tunnel)| describe(self, applied, tunnel)).collect();
-        status.warnings.extend(wireguard.errors.iter().cloned());
     }
 
     fn render(out: &mut String, status: &Status, style: Style) {

@@ -131,6 +131,11 @@ impl Condition {
         format!("{}; {}", self.message, self.remedy)
     }
 
+    /// Appends the remedy to the message, for views that show only that.
+    pub(crate) fn summarised(self) -> Self {
+        Self { message: self.summary(), ..self }
+    }
+
     pub(crate) fn render(&self, style: Style) -> String {
         let topic = serde_json::json!(self.topic);
         format!(
@@ -170,9 +175,11 @@ pub(super) struct ConditionsRequest {
     pub(super) conditions: Scope,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Scope {
+    /// Those behind the `warnings` of the status, or of one Service's.
+    Warnings { service: Option<String> },
     /// Those of the host as a whole, none left out.
     Host,
     /// What the agent knows already.

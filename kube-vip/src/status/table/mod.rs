@@ -21,14 +21,14 @@ use crate::text::words::{abridge, printable};
 
 /// Renders the status as tables.
 pub fn render(status: &Status, style: Style) -> String {
-    render_brief(status, Omitted::default(), &[], &ServerReport::default(), style)
+    render_brief(status, Omitted::default(), None, &ServerReport::default(), style)
 }
 
-/// The host's `conditions` tell which of the status's warnings are errors.
+/// `conditions` are those behind the status's warnings, which are only texts.
 pub(crate) fn render_brief(
     status: &Status,
     omitted: Omitted,
-    conditions: &[Condition],
+    conditions: Option<&[Condition]>,
     servers: &ServerReport,
     style: Style,
 ) -> String {
@@ -76,21 +76,23 @@ fn notices(out: &mut String, status: &Status, style: Style) {
     }
 }
 
-/// The released status has only the text of each warning: its condition's message or summary.
-fn warnings(out: &mut String, status: &Status, conditions: &[Condition], style: Style) {
-    let of_features = features::ALL.iter().flat_map(|feature| (feature.diagnose)(status));
-    let mut errors = BTreeSet::new();
-    for condition in conditions.iter().cloned().chain(of_features) {
-        if condition.severity == Severity::Error {
-            errors.insert(condition.summary());
-            errors.insert(condition.message);
+fn warnings(out: &mut String, status: &Status, conditions: Option<&[Condition]>, style: Style) {
+    let Some(conditions) = conditions else {
+        for text in &status.warnings {
+            warning(out, Severity::Warning, text, style);
         }
-    }
+        return;
+    };
 
-    for text in &status.warnings {
-        let severity = if errors.contains(text) { Severity::Error } else { Severity::Warning };
-        let _ = writeln!(out, "{}: {}", not_ready(severity.name()).paint(style), printable(text));
+    for condition in conditions {
+        // A note among the warnings counts as one.
+        let severity = condition.severity.min(Severity::Warning);
+        warning(out, severity, &condition.message, style);
     }
+}
+
+fn warning(out: &mut String, severity: Severity, text: &str, style: Style) {
+    let _ = writeln!(out, "{}: {}", not_ready(severity.name()).paint(style), printable(text));
 }
 
 fn vips(out: &mut String, status: &Status, style: Style) {
