@@ -22,7 +22,8 @@ type Member = (TransportAddr, SocketAddr);
 pub(crate) struct DrainingBackends {
     /// The usable UDP backends; `None` before the first call.
     usable_udp: Option<BTreeSet<Member>>,
-    known: BTreeSet<Member>,
+    /// All backends of the last plan.
+    planned: BTreeSet<Member>,
     /// The backends that are routed to only for their open connections, as those of a silent host are.
     suspended: BTreeSet<Member>,
     vips: BTreeSet<IpAddr>,
@@ -71,13 +72,22 @@ impl DrainingBackends {
     /// Records when each backend began to drain, and returns those whose drain has timed out.
     fn track_drains(&mut self, desired: &DataPlane) -> BTreeSet<Member> {
         let serving = members(desired, |_, backend| backend.weight > 0);
-        self.known.extend(members(desired, |_, _| true));
-        self.since.retain(|member, _| !serving.contains(member));
+        let planned = members(desired, |_, _| true);
 
         let now = Instant::now();
-        for member in self.known.difference(&serving) {
-            self.since.entry(*member).or_insert(Some(now));
+        for member in self.planned.union(&planned) {
+            if serving.contains(member) {
+                self.since.remove(member);
+            } else {
+                self.since.entry(*member).or_insert(Some(now));
+            }
         }
+
+        // A removed backend is remembered only while its connections have yet to be ended.
+        self.since.retain(|member, since| {
+            planned.contains(member) || (since.is_some() && desired.drain_timeout.is_some())
+        });
+        self.planned = planned;
 
         let Some(timeout) = desired.drain_timeout else { return BTreeSet::new() };
         self.since
@@ -124,4 +134,55 @@ fn delete_flows(
         ended.contains(&member) || is_lost
     })?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::plan::Frontend;
+
+    const PORT: TransportAddr =
+        (IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9)), 80, Protocol::Tcp);
+
+    fn server(number: u8) -> SocketAddr {
+        SocketAddr::from(([10, 0, 1, number], 80))
+    }
+
+    fn plan_with_server(number: u8, drain_timeout: Option<Duration>) -> DataPlane {
+        let backend = Backend::new(None, 1, ForwardingPath::Kernel("a".to_owned()));
+        let frontend =
+            Frontend { backends: [(server(number), backend)].into(), ..Frontend::default() };
+
+        let mut plan = DataPlane { drain_timeout, ..DataPlane::default() };
+        plan.frontends.insert(PORT, Arc::new(frontend));
+        plan
+    }
+
+    #[test]
+    fn removed_backends_are_forgotten_without_a_drain_timeout() {
+        let mut draining = DrainingBackends::default();
+        for number in 0..100 {
+            draining.track_drains(&plan_with_server(number, None));
+        }
+        assert!(draining.since.is_empty());
+    }
+
+    #[test]
+    fn a_removed_backend_is_forgotten_once_its_connections_have_been_ended() {
+        let mut draining = DrainingBackends::default();
+        draining.track_drains(&plan_with_server(1, Some(Duration::ZERO)));
+
+        let plan = plan_with_server(2, Some(Duration::ZERO));
+        let removed = (PORT, server(1));
+        assert_eq!(draining.track_drains(&plan), [removed].into());
+        // The deletion may have failed.
+        assert_eq!(draining.track_drains(&plan), [removed].into());
+
+        draining.since.insert(removed, None);
+        assert!(draining.track_drains(&plan).is_empty());
+        assert!(draining.since.is_empty());
+    }
 }
