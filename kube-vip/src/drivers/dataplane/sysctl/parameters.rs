@@ -64,6 +64,7 @@ impl Sysctls {
         let name = name(path);
         let old = read(path).unwrap_or_else(|| "0".to_owned());
         // Keep the original value that a previous agent recorded.
+        let was_changed = self.changed.contains_key(path);
         self.changed.entry(path.to_owned()).or_insert_with(|| old.clone());
 
         // Save first, so that the value can be restored after a crash.
@@ -78,7 +79,9 @@ impl Sysctls {
         }
 
         if let Err(error) = write(path, value) {
-            self.changed.remove(path);
+            if !was_changed {
+                self.changed.remove(path);
+            }
             return Err(format!(
                 "{name} is {old} and cannot be set from here ({error}): set it to {value}"
             ));
@@ -147,6 +150,25 @@ mod tests {
         assert!(parameters.changed.is_empty());
         parameters.close();
         assert_eq!(fs::read_to_string(&theirs).unwrap(), "1");
+    }
+
+    #[test]
+    fn a_failed_write_keeps_the_original_value_of_an_earlier_one() {
+        let dir = TempDir::new();
+        let path = dir.path().join("arp_ignore");
+        fs::write(&path, "0").unwrap();
+        let mut parameters = Sysctls::new(dir.path(), "a");
+        parameters.set(&path, "1").unwrap();
+
+        // Not even root can write to a directory.
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        parameters.set(&path, "2").unwrap_err();
+        fs::remove_dir(&path).unwrap();
+        fs::write(&path, "1").unwrap();
+
+        parameters.close();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "0");
     }
 
     #[test]
