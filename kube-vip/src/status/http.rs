@@ -85,10 +85,30 @@ struct Source {
     stall_timeout: Duration,
 }
 
+/// Dropping this closes the socket and its connections, once their task has stopped.
+struct Listener {
+    socket: Arc<TcpListener>,
+    endpoints: Endpoints,
+    task: AbortHandle,
+}
+
+impl Listener {
+    fn start(socket: Arc<TcpListener>, endpoints: Endpoints, source: &Source) -> Self {
+        let task = tokio::spawn(serve(Arc::clone(&socket), endpoints, source.clone()));
+        Self { socket, endpoints, task: task.abort_handle() }
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
 /// The HTTP listeners. Dropping this closes them.
 pub struct HttpServer {
     source: Source,
-    listeners: BTreeMap<SocketAddr, (Endpoints, AbortHandle)>,
+    listeners: BTreeMap<SocketAddr, Listener>,
     /// Bind errors by address.
     failed: BTreeMap<SocketAddr, String>,
 }
@@ -128,18 +148,18 @@ impl HttpServer {
             wanted.insert(address, (endpoints, "prometheusServer"));
         }
 
-        self.listeners.retain(|address, (endpoints, task)| {
-            let is_wanted = wanted.get(address).is_some_and(|(wanted, _)| *wanted == *endpoints);
-            if !is_wanted {
-                task.abort();
-            }
-            is_wanted
-        });
+        self.listeners.retain(|address, _| wanted.contains_key(address));
         self.failed.retain(|address, _| wanted.contains_key(address));
 
         for (address, (endpoints, key)) in wanted {
-            if !self.listeners.contains_key(&address) {
-                self.open_listener(address, endpoints, key);
+            match self.listeners.get_mut(&address) {
+                None => self.open_listener(address, endpoints, key),
+                // A new socket could not be bound until the old task has stopped.
+                Some(listener) if listener.endpoints != endpoints => {
+                    *listener =
+                        Listener::start(Arc::clone(&listener.socket), endpoints, &self.source);
+                }
+                Some(_) => {}
             }
         }
         self.failed.values().cloned().collect()
@@ -150,8 +170,8 @@ impl HttpServer {
         match tcp::bind(address) {
             Ok(socket) => {
                 tracing::info!(%address, "{key}: listening");
-                let task = tokio::spawn(serve(socket, endpoints, self.source.clone()));
-                self.listeners.insert(address, (endpoints, task.abort_handle()));
+                let listener = Listener::start(Arc::new(socket), endpoints, &self.source);
+                self.listeners.insert(address, listener);
                 self.failed.remove(&address);
             }
             Err(error) => {
@@ -166,15 +186,7 @@ impl HttpServer {
     }
 }
 
-impl Drop for HttpServer {
-    fn drop(&mut self) {
-        for (_, task) in self.listeners.values() {
-            task.abort();
-        }
-    }
-}
-
-async fn serve(socket: TcpListener, endpoints: Endpoints, source: Source) {
+async fn serve(socket: Arc<TcpListener>, endpoints: Endpoints, source: Source) {
     let mut connections = Connections::new(MAX_CONNECTIONS);
     loop {
         match socket.accept().await {
@@ -471,7 +483,7 @@ mod tests {
         let source = Source { queries, beat, stall_timeout: Duration::from_secs(10) };
         let listener = TcpListener::bind(("::", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let served = tokio::spawn(serve(listener, Endpoints::Public, source));
+        let served = tokio::spawn(serve(Arc::new(listener), Endpoints::Public, source));
         for address in ["127.0.0.1", "::1"] {
             let mut stream = TcpStream::connect((address, port)).await.unwrap();
             let query = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
@@ -495,7 +507,7 @@ mod tests {
         let (queries, _asked) = mpsc::channel(1);
         let (_beat, beat) = watch::channel(Instant::now());
         let source = Source { queries, beat, stall_timeout: Duration::from_secs(10) };
-        let serving = tokio::spawn(serve(socket, Endpoints::Health, source));
+        let serving = tokio::spawn(serve(Arc::new(socket), Endpoints::Health, source));
         let mut silent = Vec::new();
         for _ in 0..2 * MAX_CONNECTIONS {
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -515,5 +527,18 @@ mod tests {
         let end = timeout(2 * FIRST_REQUEST_TIMEOUT, last.read(&mut [0])).await.expect("an end");
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
         serving.abort();
+    }
+
+    #[tokio::test]
+    async fn the_metrics_port_stays_open_when_its_details_change() {
+        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let (queries, _asked) = mpsc::channel(1);
+        let (_beat, beat) = watch::channel(Instant::now());
+        let mut server = HttpServer::new(queries, beat, Duration::from_secs(10));
+
+        for details in [true, false, true] {
+            assert_eq!(server.listen(None, Some(address), details), [""; 0]);
+            TcpStream::connect(address).await.unwrap();
+        }
     }
 }
