@@ -116,6 +116,9 @@ fn with_bgp() -> Result<()> {
             // Connections outlast a switch to kube-proxy while their slot's former node is silent.
             "link/v4; 0 start n2/a blue; 2.5 scale 2; 11.8 set announce-only=true; \
              7.2+12 silence n1; 8.9+2 stop-agent n3",
+            // A node that returns while the API server is down resets no connection to the Pods that it has missed.
+            "link/v4 routed/v4; 0 start n3/a blue; 2 scale 3; 18 set label=changed; \
+             1.5+8 silence n3; 4+13 kill-api",
         ],
     )
 }

@@ -12,6 +12,8 @@ use crate::view::{LastOwned, Probe, View};
 pub struct OpenFlows {
     /// The hosts whose programs answer without an agent. They keep their UDP sessions, but cannot report them.
     pub unattended: BTreeSet<String>,
+    /// The hosts that may have connections to Pods which this host has missed.
+    pub ahead: BTreeSet<String>,
     /// The silent hosts that a frontend has given up, while other frontends still wait for them.
     pub lost: BTreeMap<TransportAddr, BTreeSet<String>>,
     /// The ports that return from a service proxy which dropped their traffic. Their UDP flows start afresh.
@@ -24,7 +26,7 @@ pub struct OpenFlows {
 impl OpenFlows {
     pub fn plan(view: &View, previous: &DataPlane, dataplane: &DataPlane) -> Self {
         let last_owned = view.config.features.data.get().cloned().unwrap_or_default();
-        let mut flows = Self { last_owned, ..Self::default() };
+        let mut flows = Self { last_owned, ahead: view.peers_ahead().clone(), ..Self::default() };
         for peer in view.config.probed_peers() {
             if is_unattended(view, peer) {
                 flows.unattended.extend(paths_to(dataplane, &peer.id));

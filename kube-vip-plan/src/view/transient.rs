@@ -52,6 +52,9 @@ pub struct LastOwned(pub Arc<BTreeSet<IpAddr>>);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct InheritedAddresses(BTreeSet<IpAddr>);
 
+#[derive(Debug, Default, PartialEq, Eq)]
+struct PeersAhead(BTreeSet<String>);
+
 impl SilentHost {
     /// Remembers how `view` has reached a host at these addresses.
     pub fn new<'a>(view: &View, addresses: impl IntoIterator<Item = &'a IpAddr>) -> Self {
@@ -115,6 +118,21 @@ impl View {
     pub fn set_outdated_ports(&mut self, ports: OutdatedPorts) {
         if ports != *self.outdated_ports() {
             self.set_observation(ports);
+        }
+    }
+
+    /// The peers that know of Pods which this host has missed.
+    #[doc(hidden)]
+    pub fn peers_ahead(&self) -> &BTreeSet<String> {
+        static NONE: PeersAhead = PeersAhead(BTreeSet::new());
+        let PeersAhead(peers) = self.config.features.data.get().unwrap_or(&NONE);
+        peers
+    }
+
+    #[doc(hidden)]
+    pub fn set_peers_ahead(&mut self, peers: BTreeSet<String>) {
+        if peers != *self.peers_ahead() {
+            self.set_observation(PeersAhead(peers));
         }
     }
 

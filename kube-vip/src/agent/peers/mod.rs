@@ -1,8 +1,10 @@
 //! What the failure detector's results mean for the plan.
 //!
 //! One state machine, [`liveness`], decides from each peer's [`evidence`] whether it lives. [`hosts`] runs it for all
-//! peers. [`outdated_ports`] finds the ports that must avoid a live peer whose agent has missed a change.
+//! peers. [`outdated_ports`] finds the ports that must avoid a live peer whose agent has missed a change, and
+//! [`ahead`] the peers whose changes this host has missed.
 
+mod ahead;
 mod evidence;
 mod heartbeats;
 mod hosts;
@@ -20,6 +22,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::debug;
 
+use self::ahead::PeersAhead;
 use self::evidence::Observations;
 pub(super) use self::heartbeats::monitor;
 use self::hosts::Hosts;
@@ -37,6 +40,7 @@ pub(super) struct PeerVerdicts {
     file: StateFile,
     saved: BTreeSet<IpAddr>,
     stale: StalePeers,
+    ahead: PeersAhead,
     listening: Listening,
 }
 
@@ -49,6 +53,7 @@ impl PeerVerdicts {
             file,
             saved,
             stale: StalePeers::default(),
+            ahead: PeersAhead::default(),
             listening: Listening::default(),
         }
     }
@@ -58,9 +63,23 @@ impl PeerVerdicts {
         let hops = sources.hops.borrow().clone();
         let has_changed = self.find_silent_hosts(state, sources, &hops);
 
-        self.stale.forget_confirmed(&state.view, &sources.detector.digests.peers.borrow());
-        self.stale.update(&state.view, &sources.probes.borrow(), Instant::now().into_std())
-            || has_changed
+        self.compare_endpoints(&state.view, sources) || has_changed
+    }
+
+    /// Returns whether the peers that are behind or ahead of this host have changed.
+    fn compare_endpoints(&mut self, view: &View, sources: &Sources) -> bool {
+        let reported = sources.detector.digests.peers.borrow().clone();
+        let probes = sources.probes.borrow();
+        let now = Instant::now().into_std();
+
+        self.stale.forget_confirmed(view, &reported);
+        let has_changed = self.stale.update(view, &probes, now);
+
+        // After a partition, unknown segments are dropped for a few seconds only.
+        let lag =
+            if view.cut_off { Duration::ZERO } else { ahead::LAG * sources.pace().usual_factor() };
+        let mismatches = self.stale.mismatches(view, &probes, &reported);
+        self.ahead.update(mismatches, lag, now) || has_changed
     }
 
     /// Returns whether the set of silent hosts, or the state of one, has changed.
@@ -124,6 +143,7 @@ impl PeerVerdicts {
         view.set_dead_links(sources.dead_links.borrow_and_update().clone());
         self.hosts.add_outages(view);
         self.stale.add_to(view);
+        view.set_peers_ahead(self.ahead.peers());
     }
 
     /// Decides whether peers may have connections that this host has not been told of.

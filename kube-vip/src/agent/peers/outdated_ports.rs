@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use kube_vip_base::{Change, Symbol};
 use kube_vip_common::hash;
 
+use super::ahead::Mismatch;
 use crate::config::{LoadBalancer, Peer, ServicePorts, TransportAddr};
 use crate::view::{OutdatedPorts, Probe, Probes, View};
 
@@ -107,6 +108,32 @@ impl StalePeers {
                 changes.retain(|_, change| change.at > latest);
             }
         }
+    }
+
+    /// The running agents whose `reported` digest differs from this host's, although they owe it no change.
+    pub(super) fn mismatches(
+        &self,
+        view: &View,
+        probes: &Probes,
+        reported: &BTreeMap<IpAddr, u64>,
+    ) -> BTreeMap<String, Mismatch> {
+        let mut mismatches = BTreeMap::new();
+        if view.ports.is_empty() {
+            return mismatches;
+        }
+
+        for peer in view.config.probed_peers() {
+            let digest = peer.addresses.iter().find_map(|address| reported.get(address));
+            let Some(&reported) = digest else { continue };
+            let known = self.digest(&peer.id).unwrap_or(0);
+
+            let has_agent = last_answer(peer, probes).is_some_and(|(_, age)| age < AGENT_TIMEOUT);
+            let changes = self.changes.get(&Symbol::from(peer.id.as_str()));
+            if reported != known && has_agent && changes.is_none_or(BTreeMap::is_empty) {
+                mismatches.insert(peer.id.clone(), Mismatch { reported, known });
+            }
+        }
+        mismatches
     }
 
     /// Also forgets the changes that a peer's agent has outlived.

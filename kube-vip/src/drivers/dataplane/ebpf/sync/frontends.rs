@@ -11,6 +11,7 @@ use kube_vip_common::frontend::{
     HOST_ADDRESS, PROXY_CAN_SERVE, PROXY_SERVES_PODS, Protocol, RESTRICTED, RETIRED, SILENT,
     THROUGH_NETFILTER,
 };
+use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::pool::PooledTable;
 use kube_vip_common::rate;
 use kube_vip_common::table::{DEFAULT_TABLE_LINES, Line, Slot, TableSize};
@@ -80,6 +81,10 @@ struct HistoryInputs<'a> {
     absent: &'a AbsentNodes,
     /// No host has to leave an existing history.
     all_kept: bool,
+    /// See [`plan::OpenFlows::ahead`].
+    ahead: &'a BTreeSet<u32>,
+    /// The existing histories lack one of those hosts.
+    has_new_host_ahead: bool,
     /// The frontends whose flows get other slots, with the id and size of their present table.
     rehashed: BTreeMap<TransportAddr, (u32, TableSize)>,
     inherited_slots: UsedSlots,
@@ -104,16 +109,20 @@ impl MapSync {
         } else {
             used_slots(&maps.flow_tables, &self.ports)?
         };
+        let ahead: BTreeSet<u32> =
+            self.open_flows.ahead.iter().filter_map(|name| self.nodes.get(name)).collect();
         let inputs = HistoryInputs {
             desired,
             kept,
             absent: &absent,
             all_kept: self.remembered.is_subset(kept) && absent == self.absent_nodes,
+            ahead: &ahead,
+            has_new_host_ahead: !ahead.is_subset(&self.hosts_ahead),
             rehashed: self.rehashed(delta),
             inherited_slots,
         };
 
-        if !inputs.all_kept {
+        if !inputs.all_kept || inputs.has_new_host_ahead {
             self.add_unchanged(&mut specs);
         }
         self.remembered.extend(kept);
@@ -135,6 +144,7 @@ impl MapSync {
 
         self.remembered.clone_from(kept);
         self.absent_nodes = absent;
+        self.hosts_ahead = ahead;
         Ok(count)
     }
 
@@ -269,8 +279,10 @@ impl MapSync {
         inputs: &HistoryInputs<'_>,
     ) -> Result<Option<BuiltTable>, SyncError> {
         let TableRequest { port, id, spec } = *request;
-        let is_unchanged =
-            !inputs.rehashed.contains_key(&port) && self.specs.get(&id) == Some(spec);
+        let lacks_host = inputs.has_new_host_ahead && self.searches_hosts_ahead(request, inputs);
+        let is_unchanged = !lacks_host
+            && !inputs.rehashed.contains_key(&port)
+            && self.specs.get(&id) == Some(spec);
         if is_unchanged && inputs.all_kept {
             return Ok(None);
         }
@@ -307,6 +319,18 @@ impl MapSync {
         Ok(Some(BuiltTable { id, spec: Arc::clone(spec), storage }))
     }
 
+    /// Whether this host would itself reset a port's connections to the Pods that it has missed. It forwards the
+    /// segments of other hosts' slots anyway, and UDP sessions are found by their reports.
+    fn searches_hosts_ahead(&self, request: &TableRequest<'_>, inputs: &HistoryInputs<'_>) -> bool {
+        let TableRequest { port, spec, .. } = *request;
+        let frontend = inputs.desired.frontends.get(&port);
+
+        matches!(port, (_, _, Protocol::Tcp))
+            && self.service_ports.contains_key(&port)
+            && frontend.is_some_and(|frontend| frontend.delegated.is_none())
+            && spec.entries().any(|entry| entry.node == THIS_NODE)
+    }
+
     /// Reads the slot histories that a new table inherits.
     fn read_history(
         &self,
@@ -340,6 +364,9 @@ impl MapSync {
 
         if let Some(standbys) = &standbys {
             history.add_standbys(nodes, standbys);
+        }
+        if !inputs.ahead.is_empty() && self.searches_hosts_ahead(request, inputs) {
+            history.add_hosts(nodes, inputs.ahead);
         }
         if has_returned || self.adoption.ports.contains(&port) {
             history.add_this_host();

@@ -143,6 +143,8 @@ pub struct MapSync {
     open_flows: OpenFlows,
     /// What the histories in the tables follow.
     absent_nodes: AbsentNodes,
+    /// The hosts of [`OpenFlows::ahead`] that the histories name.
+    hosts_ahead: BTreeSet<u32>,
     /// Frontends whose table is an earlier agent's.
     leftover_tables: BTreeSet<u32>,
     vips: BTreeMap<IpAddr, Vip>,
@@ -257,6 +259,7 @@ impl MapSync {
             remembered: BTreeSet::new(),
             open_flows: OpenFlows::default(),
             absent_nodes: AbsentNodes::default(),
+            hosts_ahead: BTreeSet::new(),
             leftover_tables: BTreeSet::new(),
             vips: BTreeMap::new(),
             applied_vips: None,

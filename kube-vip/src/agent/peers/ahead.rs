@@ -1,0 +1,94 @@
+//! Finds the peers that know of Pods which this host has missed, as in a partition or without the API server. No I/O.
+//!
+//! A router or a failover may bring this host the connections to those Pods. It must look for them on such a peer,
+//! instead of resetting them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use kube_vip_base::cadence::rounds;
+use kube_vip_common::history::DEPTH;
+
+/// Hosts apply a change at different times, so a shorter difference means nothing.
+pub(super) const LAG: Duration = rounds(0.9);
+
+/// A new peer costs a pass over all tables, so a host that often lags must not forget it in between.
+const HOLD_TIME: Duration = Duration::from_secs(60);
+
+/// Two digests of a peer's endpoints that differ.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Mismatch {
+    pub(super) reported: u64,
+    pub(super) known: u64,
+}
+
+#[derive(Default)]
+pub(super) struct PeersAhead {
+    /// By peer, with the time at which it began.
+    mismatches: BTreeMap<String, (Mismatch, Instant)>,
+    /// By peer, until when it counts as ahead.
+    deadlines: BTreeMap<String, Instant>,
+}
+
+impl PeersAhead {
+    /// A peer is ahead once its mismatch has lasted for `lag`. Returns whether the peers have changed.
+    pub(super) fn update(
+        &mut self,
+        mismatches: BTreeMap<String, Mismatch>,
+        lag: Duration,
+        now: Instant,
+    ) -> bool {
+        let before = self.peers();
+        self.deadlines.retain(|_, deadline| now < *deadline);
+
+        let previous = std::mem::take(&mut self.mismatches);
+        for (peer, mismatch) in mismatches {
+            let since = match previous.get(&peer) {
+                Some((old, since)) if *old == mismatch => *since,
+                _ => now,
+            };
+
+            // A slot's history has no room for more.
+            let has_room = self.deadlines.len() < DEPTH;
+            if self.deadlines.contains_key(&peer) || (has_room && now >= since + lag) {
+                self.deadlines.insert(peer.clone(), now + HOLD_TIME);
+            }
+            self.mismatches.insert(peer, (mismatch, since));
+        }
+        self.peers() != before
+    }
+
+    pub(super) fn peers(&self) -> BTreeSet<String> {
+        self.deadlines.keys().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each step has a second, the digest that the peer reports, and whether it counts as ahead. This host's is 0.
+    fn check(steps: &[(u64, u64, bool)]) {
+        let start = Instant::now();
+        let mut ahead = PeersAhead::default();
+        for &(second, reported, expected) in steps {
+            let mut mismatches = BTreeMap::new();
+            if reported != 0 {
+                mismatches.insert("b".to_owned(), Mismatch { reported, known: 0 });
+            }
+
+            ahead.update(mismatches, LAG, start + Duration::from_secs(second));
+            assert_eq!(ahead.peers().contains("b"), expected, "at {second} s");
+        }
+    }
+
+    #[test]
+    fn changes_that_arrive_a_moment_later_put_no_peer_ahead() {
+        check(&[(0, 1, false), (1, 2, false), (2, 0, false), (3, 2, false)]);
+    }
+
+    #[test]
+    fn a_peer_stays_ahead_for_a_minute_after_the_last_mismatch() {
+        check(&[(0, 1, false), (1, 1, true), (50, 2, true), (109, 0, true), (110, 0, false)]);
+    }
+}
