@@ -58,9 +58,10 @@ impl Streak {
     fn are_real_clients(self, failures: u64, retries: u64) -> bool {
         /// Clients that get no answer do not retry this often.
         const FLOOD_PER_SECOND: u64 = 100;
+        const MAX_FAILURES_PER_RETRY: u64 = 4;
 
         let flood = FLOOD_PER_SECOND * (1 + (self.last - self.first).as_secs());
-        failures <= flood.min(4 * retries)
+        failures <= flood.min(MAX_FAILURES_PER_RETRY * retries)
     }
 
     fn traffic(self) -> Option<Traffic> {
@@ -138,7 +139,9 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    /// Takes a reading. `resolve` is asked for the ids whose counts have changed, or for all if `is_audit`.
+    /// Adds a reading of the counters to each backend's history, and returns what it suggests about the backends.
+    ///
+    /// `resolve` finds an id's backend. It is asked for the ids whose counts have changed, or for all if `is_audit`.
     pub(super) fn update(
         &mut self,
         reading: Vec<(u32, Handshakes)>,
@@ -165,6 +168,7 @@ impl Counts {
 
             let old = match known {
                 Some((_, old)) => *old,
+                // The counts of the first reading are an earlier agent's, so they add nothing.
                 None if last.is_none() => new,
                 None => Handshakes::default(),
             };
@@ -234,7 +238,9 @@ fn delta(old: u32, new: u32) -> u64 {
 }
 
 impl History {
+    /// Adds one interval, in which the counters went from `old` to `new`, and updates the totals and the streak.
     fn add(&mut self, old: Handshakes, new: Handshakes, is_udp: bool, now: Instant) {
+        // `due` has the sums of one timeout ago: the handshakes in it should have ended by now.
         let [.., due, overdue] = self.sums;
         let retried = due.retried - overdue.retried;
 
@@ -266,16 +272,16 @@ impl History {
         totals.unanswered = totals.unanswered.max(unanswered);
         totals.incomplete = totals.incomplete.max(due.answered.saturating_sub(sums.completed));
 
-        let unanswered = totals.unanswered - before.unanswered;
-        let incomplete = totals.incomplete - before.incomplete;
-        let refused = totals.refused - before.refused;
-        if refused + unanswered + incomplete > 0 {
+        let newly_unanswered = totals.unanswered - before.unanswered;
+        let newly_incomplete = totals.incomplete - before.incomplete;
+        let newly_refused = totals.refused - before.refused;
+        if newly_refused + newly_unanswered + newly_incomplete > 0 {
             self.failed = Some(now);
             let streak = self.streak.get_or_insert(Streak::new(now));
-            streak.refused += refused;
-            streak.unanswered += unanswered;
+            streak.refused += newly_refused;
+            streak.unanswered += newly_unanswered;
             streak.retried += retried;
-            streak.incomplete += incomplete;
+            streak.incomplete += newly_incomplete;
             streak.last = now;
         }
 
@@ -289,17 +295,20 @@ impl History {
         for time in [&mut self.accepted, &mut self.failed] {
             time.take_if(|time| *time + MEMORY <= now);
         }
-        self.streak.take_if(|streak| sums.completed > due.completed || streak.last + MEMORY <= now);
+        let has_completed_lately = sums.completed > due.completed;
+        self.streak.take_if(|streak| has_completed_lately || streak.last + MEMORY <= now);
     }
 
+    /// What the last two intervals suggest about the backend; `None` if they are inconclusive.
     fn sign(&self) -> Option<Sign> {
         let [now, last, earlier, ..] = self.sums;
         let answered = now.answered - last.answered;
-        let ended = now.answered + now.refused - earlier.answered - earlier.refused;
+        // A handshake of the interval before may have got its outcome in either interval.
+        let outcomes = now.answered + now.refused - earlier.answered - earlier.refused;
 
         if now.refused - last.refused > answered {
             Some(Sign::Refuses)
-        } else if last.opened - earlier.opened > 2 * ended {
+        } else if last.opened - earlier.opened > 2 * outcomes {
             Some(Sign::Ignores)
         } else if now.withheld > last.withheld {
             // Its answers may be older than its refusal.

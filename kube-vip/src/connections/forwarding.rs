@@ -68,7 +68,7 @@ fn is_enabled(path: &str) -> Option<bool> {
     Some(text.trim() != "0")
 }
 
-/// The sysctl that affects the VIPs of all Services.
+/// A sysctl that disables forwarding, but only if no Service's VIP is forwarded.
 pub(super) fn disabled_for_all(inputs: &Inputs) -> Option<Fault> {
     let mut seen = Vec::new();
     let mut first = None;
@@ -76,6 +76,7 @@ pub(super) fn disabled_for_all(inputs: &Inputs) -> Option<Fault> {
         let group = (vip.is_ipv4(), inputs.config.interface_of(vip));
         if !seen.contains(&group) {
             seen.push(group);
+            // One VIP that is forwarded ends the search.
             let fault = disabled(inputs, *vip)?;
             first.get_or_insert(fault);
         }

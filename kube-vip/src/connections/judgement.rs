@@ -66,6 +66,7 @@ impl Baseline {
 }
 
 /// Revises each verdict in the light of the others, and excludes the refusing backends and up to `limit` others.
+/// Without a limit, none is excluded.
 pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Option<usize>) {
     let mut baseline = Baseline::default();
     let mut unreachable = BTreeMap::new();
@@ -93,18 +94,20 @@ pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Opti
     }
 }
 
-/// `unreachable_from` is a node whose service proxy gets no answer from the backend.
+/// Corrects a probe's verdict by what clients and other nodes have seen.
+///
+/// `stands_out`: another backend does better. `unreachable_from` is a node whose service proxy gets no answer from the backend.
 fn revised_verdict(
     evidence: &Evidence,
     stands_out: bool,
     unreachable_from: Option<&String>,
 ) -> Verdict {
-    let is_odd = stands_out && evidence.rejects_clients();
+    let fails_unlike_others = stands_out && evidence.rejects_clients();
     let has_real_clients =
         matches!(evidence.traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
 
     match (evidence.verdict.clone(), unreachable_from) {
-        (Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault), _) if is_odd => {
+        (Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault), _) if fails_unlike_others => {
             Verdict::Fails(fault)
         }
         // Unlike a firewall, a broken route is not meant to keep anyone out.
@@ -154,6 +157,7 @@ impl Judgement {
         let Some((fault, severity, consequence)) = self.rated_fault() else {
             return self.handshake_finding(name);
         };
+        // Failing handshakes matter more than a harmless fault.
         if severity == Severity::Note
             && let Some(finding) = self.handshake_finding(name)
         {

@@ -44,7 +44,9 @@ pub(super) fn drops_burst(
     Ok(burst.is_some_and(|burst| is_burst_counted(&pause, &burst, sent)))
 }
 
+/// Whether the chain has dropped most of the `sent` packets, on top of what it drops during a pause.
 fn is_burst_counted(pause: &Drops, burst: &Drops, sent: usize) -> bool {
+    const MIN_DROPPED_SHARE: f64 = 0.75;
     // Some of the packets may be those of a Pod with a NetworkPolicy.
     if burst.by_network_policies > 0 {
         return false;
@@ -57,7 +59,7 @@ fn is_burst_counted(pause: &Drops, burst: &Drops, sent: usize) -> bool {
     if others > 2.0 * sent {
         return false;
     }
-    burst.by_chain as f64 - others >= 0.75 * sent
+    burst.by_chain as f64 - others >= MIN_DROPPED_SHARE * sent
 }
 
 /// The rules that drop, at one moment.
@@ -81,7 +83,7 @@ impl Counters {
         Some(Self { rules, time: Instant::now() })
     }
 
-    /// `None` if rules were added or removed.
+    /// The packets that were dropped since an earlier reading; `None` if rules were added or removed.
     fn since(&self, earlier: &Self) -> Option<Drops> {
         if self.rules.len() != earlier.rules.len() {
             return None;

@@ -35,6 +35,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(150);
 const UDP_TIMEOUT: Duration = Duration::from_millis(3600);
 const UDP_SPACING: Duration = Duration::from_millis(1200);
 
+/// Checks that a backend listens, by a TCP handshake or by empty datagrams.
+///
 /// `is_suspect`: a UDP backend's silence is not believed at once.
 pub(super) async fn probe(
     inputs: &Inputs,
@@ -48,6 +50,7 @@ pub(super) async fn probe(
         return Err(fault);
     }
 
+    // A quick result helps only if another backend can take over the clients.
     let is_urgent =
         inputs.may_exclude(port) && inputs.backends(port).len() + inputs.reserves(port).len() > 1;
     let result = match port {
@@ -131,6 +134,7 @@ pub(super) async fn behind_proxy(
         .backends(port)
         .into_values()
         .filter(|other| other.is_pod && other.route == Route::Peer);
+    // Later entries replace earlier ones, so each node is represented by its first Pod.
     let by_node: BTreeMap<_, _> = remote.rev().map(|pod| (pod.node, pod.address)).collect();
     let unrouted = by_node.values().find(|pod| !forwarding::has_route(pod.ip()));
     if let Some(pod) = unrouted
@@ -145,7 +149,9 @@ pub(super) async fn behind_proxy(
     Evidence { unreachable: silent.map(|(pod, _)| pod).collect(), ..verdict.into() }
 }
 
-/// `is_urgent`: the first refusal is final.
+/// Makes staggered connection attempts, and succeeds if any does.
+///
+/// If `is_urgent`, the first refusal is final. Otherwise a later attempt must confirm it.
 async fn tcp(address: SocketAddr, source: Option<IpAddr>, is_urgent: bool) -> io::Result<()> {
     let start = Instant::now();
     let mut attempts: FuturesUnordered<_> =

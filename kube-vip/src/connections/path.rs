@@ -25,6 +25,8 @@ const REMOTE6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
 /// The service proxy picks a Pod at random. With this many attempts for each, it misses a given one once in 3,000 times.
 const ATTEMPTS_PER_POD: usize = 8;
 const MAX_PROXY_ATTEMPTS: usize = 128;
+/// The source ranges, and the addresses of each network, that are tried in the search for a stand-in.
+const MAX_CANDIDATES: usize = 8;
 
 pub(super) struct Tracer<'a> {
     pub(super) inputs: &'a Inputs,
@@ -230,6 +232,7 @@ impl Tracer<'_> {
         Ok(())
     }
 
+    /// Prepares a backend's trace: picks an Ethernet uplink, preferably the VIP's own, and stand-in clients for it.
     fn case(&self, port: Port, backend: Backend) -> Case<'_> {
         let config = &self.inputs.config;
         let vip = port.address().ip();
@@ -262,12 +265,17 @@ impl Tracer<'_> {
         let Some(ranges) = self.source_ranges(port) else { return usual.collect() };
 
         let admitted = usual.filter(|client| ranges.iter().any(|range| range.contains(client)));
-        let from_ranges = ranges.iter().take(8).filter_map(|range| self.client_in(port, range));
+        let from_ranges =
+            ranges.iter().take(MAX_CANDIDATES).filter_map(|range| self.client_in(port, range));
         admitted.chain(from_ranges).take(2).collect()
     }
 
     fn client_in(&self, port: Port, network: &IpNet) -> Option<IpAddr> {
-        network.hosts().rev().take(8).find(|client| self.is_usable_client(port, *client))
+        network
+            .hosts()
+            .rev()
+            .take(MAX_CANDIDATES)
+            .find(|client| self.is_usable_client(port, *client))
     }
 
     fn is_usable_client(&self, port: Port, client: IpAddr) -> bool {
@@ -304,6 +312,7 @@ impl Tracer<'_> {
         vec![attempt; count.min(MAX_PROXY_ATTEMPTS)]
     }
 
+    /// Judges a backend by one fate for each stand-in. If none has passed, the first fate decides.
     fn verdict(&self, case: &Case<'_>, fates: &[Fate]) -> Verdict {
         let is_proxy = case.backend.route == Route::Proxy;
         if fates.iter().any(has_passed) {
@@ -327,6 +336,7 @@ impl Tracer<'_> {
                     Verdict::Fails(fault)
                 }
             }
+            // The frontend's own address has sent the reset, so nothing has translated the attempt.
             Some(Fate::Reset(from)) if is_proxy && *from == case.backend.address => {
                 let is_service = self.inputs.service(case.port).is_some();
                 if is_service { Verdict::Fails(Fault::NoProxy) } else { Verdict::Listens }
@@ -404,13 +414,15 @@ impl Tracer<'_> {
             || (names_port(case.port.address().port()) && self.inputs.uses_netfilter(case.port))
     }
 
+    /// What keeps clients behind a router from a local backend that some stand-in has reached.
     fn remote_fault(&self, case: &Case<'_>, fates: &[Fate]) -> Option<Fault> {
         if case.backend.route != Route::Local || self.source_ranges(case.port).is_some() {
             return None;
         }
 
-        let mut all = case.clients.iter().zip(fates);
-        match all.find(|(client, _)| [REMOTE4, REMOTE6].contains(client)) {
+        let mut client_fates = case.clients.iter().zip(fates);
+        match client_fates.find(|(client, _)| [REMOTE4, REMOTE6].contains(client)) {
+            // The remote stand-in is used only if this host has a route to it.
             None => Some(Fault::NoDefaultRoute),
             Some((_, Fate::Answered(_, index))) if !self.inputs.reply_devices.contains(index) => {
                 let (name, _) = self.links.iter().find(|(_, link)| link.index == *index)?;

@@ -80,7 +80,8 @@ impl<T: PartialEq> Probe<T> {
     }
 
     fn finish(&mut self, result: T, now: Instant) {
-        if self.result.replace(result) != self.result {
+        let previous = self.result.replace(result);
+        if previous != self.result {
             self.changed = now;
         }
         self.phase = Phase::Idle;
@@ -165,6 +166,7 @@ impl Entry {
         }
     }
 
+    /// Combines the results of the listener probe and of the trace; `None` while they allow no verdict.
     fn evidence(&self) -> Option<Evidence> {
         let evidence = match (&self.listener.result, &self.path.result) {
             // A rule that stops the host's own connections too is the more precise cause.
@@ -234,6 +236,7 @@ impl Entry {
         }
     }
 
+    /// Whether a trace can add anything to the listener probe, which must have finished.
     fn may_trace(&self) -> bool {
         if self.listener.phase != Phase::Idle {
             return false;
@@ -270,7 +273,7 @@ impl Schedule {
         refusing.map(|(target, _)| *target)
     }
 
-    /// Schedules the probes that `reason` calls for. Returns whether their results are there.
+    /// Schedules the probes that `reason` calls for. Returns `false` while the caller should wait for their results.
     pub(super) fn request_probes(
         &mut self,
         port: Port,
@@ -278,12 +281,14 @@ impl Schedule {
         reason: Reason,
         now: Instant,
     ) -> bool {
+        // Without room for the backend, no result will come.
         if self.get(port, &backend).is_none() && self.is_full(port) {
             return true;
         }
         let entry =
             self.0.entry((port, backend.address)).or_insert_with(|| Entry::new(backend, now));
 
+        // A probe runs if its result is missing or older than this, and never for `None`.
         let (max_listener_age, max_path_age) = match reason {
             // A datagram needs no reply, and an empty one would only disturb the server.
             Reason::Counts(Sign::Ignores) if port.is_udp() => {
@@ -335,6 +340,7 @@ impl Schedule {
         }
     }
 
+    /// Records how each backend's real clients have fared.
     pub(super) fn set_traffic(&mut self, traffic: impl Fn(Target) -> Option<Traffic>) {
         let mut blocked = BTreeSet::new();
         for ((port, backend), entry) in &self.0 {
@@ -415,6 +421,7 @@ impl Schedule {
         }
     }
 
+    /// Discards the traces of ports whose packets now meet other rules.
     fn forget_outdated_traces(&mut self, inputs: &Inputs, ports: &BTreeSet<Port>, now: Instant) {
         let mut deliveries = BTreeMap::new();
         for &port in ports {
@@ -425,14 +432,17 @@ impl Schedule {
 
         for ((port, _), entry) in &mut self.0 {
             let current = deliveries[port];
-            if entry.delivery.replace(current).is_some_and(|old| old != current) {
+            let previous = entry.delivery.replace(current);
+            if previous.is_some_and(|previous| previous != current) {
                 entry.path = Probe::new(now);
                 entry.awaits_confirmation = false;
             }
         }
     }
 
-    /// Starts up to `limit` probes of listeners, first ones first. Each comes with whether it is expected to fail.
+    /// Starts up to `limit` probes of listeners, beginning with those that have no result yet.
+    ///
+    /// Each comes with whether it is expected to fail.
     pub(super) fn start_listeners(&mut self, limit: usize) -> Vec<(Port, Backend, bool)> {
         let due = self.due(limit, |entry| match entry.listener.phase {
             Phase::Due(since) => Some((entry.listener.result.is_some(), since)),
@@ -450,6 +460,7 @@ impl Schedule {
         started
     }
 
+    /// Marks up to `limit` due traces as running and returns them, beginning with those that have no result yet.
     pub(super) fn start_traces(&mut self, limit: usize, now: Instant) -> Vec<(Port, Backend)> {
         let due = self.due(limit, |entry| match entry.path.phase {
             Phase::Due(since) if since <= now && entry.may_trace() => {
@@ -478,7 +489,7 @@ impl Schedule {
         due.into_iter().take(limit).map(|((port, _), entry)| (*port, entry))
     }
 
-    /// Returns whether a failure has ended.
+    /// Records the result of a listener probe. Returns whether a failure has ended.
     pub(super) fn finish_listener(
         &mut self,
         target: Target,
@@ -496,7 +507,7 @@ impl Schedule {
         has_recovered
     }
 
-    /// Returns whether a failure has ended.
+    /// Records the result of a trace, unless a second trace must confirm it. Returns whether a failure has ended.
     pub(super) fn finish_trace(
         &mut self,
         target: Target,
@@ -523,6 +534,7 @@ impl Schedule {
 
         let has_changed =
             entry.path.result.as_ref().is_some_and(|last| last.verdict != evidence.verdict);
+        // The entry still has the previous result here.
         let has_recovered = has_changed && entry.fails();
         entry.path.finish(evidence, now);
         has_recovered

@@ -93,6 +93,7 @@ pub(super) fn run(table: &str, attempts: &[Attempt], backends: &[IpAddr]) -> Res
         table,
         attempts,
         number: random as u32,
+        // 14 random bits leave room for the attempts' ports above it.
         first_port: 0x8000 + (random >> 50) as u16,
         fates: vec![Fate::Unseen; attempts.len()],
         packets: BTreeMap::new(),
@@ -119,6 +120,7 @@ pub(super) fn run(table: &str, attempts: &[Attempt], backends: &[IpAddr]) -> Res
     result.map(|()| trace.fates)
 }
 
+/// Creates the table that traces the packets which carry `number`, and drops all but the SYNs to `backends`.
 fn add_rules<'a>(
     batch: &mut Batch,
     table: Table<'_>,
@@ -134,10 +136,14 @@ fn add_rules<'a>(
         ]
     }
 
+    const SEQUENCE_OFFSET: u32 = 4;
+    const ACKNOWLEDGEMENT_OFFSET: u32 = 8;
+    const UDP_PAYLOAD_OFFSET: u32 = 8;
+
     let [number, next] = [number, number.wrapping_add(1)].map(u32::to_be_bytes);
-    let syn = match_segment(&[TCP], 4, &number);
-    let reply = match_segment(&[TCP], 8, &next);
-    let datagram = match_segment(&[UDP], 8, &number);
+    let syn = match_segment(&[TCP], SEQUENCE_OFFSET, &number);
+    let reply = match_segment(&[TCP], ACKNOWLEDGEMENT_OFFSET, &next);
+    let datagram = match_segment(&[UDP], UDP_PAYLOAD_OFFSET, &number);
 
     // A killed agent may have left the table.
     batch.add_table(table, false);
@@ -149,8 +155,12 @@ fn add_rules<'a>(
 
     let [(input, _), (postrouting, _)] = EXITS;
     for backend in backends.copied().map(frames::octets) {
-        let offset = if table.family == Family::Ipv4 { 16 } else { 24 };
-        let destination = Expression::Packet { offset, length: backend.len() as u32, to: One };
+        let destination_offset = if table.family == Family::Ipv4 { 16 } else { 24 };
+        let destination = Expression::Packet {
+            offset: destination_offset,
+            length: backend.len() as u32,
+            to: One,
+        };
         let accept = [destination, Compare(One, Comparison::Equal, &backend), Do(Verdict::Accept)];
         add_rule(batch, table, postrouting, &syn, &accept);
     }
@@ -187,6 +197,7 @@ struct Trace<'a> {
 }
 
 impl Trace<'_> {
+    /// Sends all attempts, waits for their fates, and resets the connections that a backend has answered.
     fn exchange(&mut self, events: &TraceEvents, socket: &mut PacketSocket) -> Result<()> {
         for index in 0..self.attempts.len() {
             self.send(socket, index, SYN, self.number);
@@ -223,6 +234,7 @@ impl Trace<'_> {
         Ok(())
     }
 
+    /// Injects a packet of the attempt at `index`. `number` is its TCP sequence number or its UDP payload.
     fn send(&self, socket: &mut PacketSocket, index: usize, flags: u8, number: u32) {
         let Attempt { client, destination, uplink, label } = self.attempts[index];
         let from = SocketAddr::new(client, self.first_port + index as u16);
@@ -250,6 +262,7 @@ impl Trace<'_> {
         (attempt.client == client.ip()).then_some(index)
     }
 
+    /// Updates the fate of the attempt to which the event's packet belongs, if any.
     fn record_event(&mut self, event: TraceEvent) {
         let TraceEvent { id, packet, table, chain, rule, is_dropped, is_queued } = event;
         if let Some(packet) = packet {
@@ -260,8 +273,8 @@ impl Trace<'_> {
         let reply = self.index_of(packet.destination);
         let Some(index) = reply.or(self.index_of(packet.source)) else { return };
         let is_reply = reply.is_some();
-        let is_own = table.name == self.table;
-        let is_exit = is_own && EXITS.iter().any(|(name, _)| *name == chain);
+        let is_trace_table = table.name == self.table;
+        let is_exit = is_trace_table && EXITS.iter().any(|(name, _)| *name == chain);
 
         self.fates[index] = if is_exit {
             fate_at_exit(packet, is_reply, is_dropped)
@@ -270,7 +283,8 @@ impl Trace<'_> {
             Fate::Dropped { table, chain, rule, is_reply }
         } else if is_queued {
             Fate::Queued
-        } else if is_own {
+        } else if is_trace_table {
+            // The attempt counts as lost until a later event shows it again.
             Fate::Lost(packet.destination.ip())
         } else {
             return;
@@ -285,6 +299,7 @@ fn fate_at_exit(packet: &TracedPacket, is_reply: bool, is_dropped: bool) -> Fate
     } else if is_reply {
         Fate::Answered(packet.source, packet.output_interface)
     } else if is_dropped {
+        // Only the trace's own rule has stopped it.
         Fate::Passed(packet.destination)
     } else {
         Fate::Unanswered

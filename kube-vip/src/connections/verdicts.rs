@@ -26,7 +26,7 @@ pub(crate) struct Verdicts {
 }
 
 impl Verdicts {
-    /// Takes from each host's report what concerns the backends that it probes.
+    /// Takes from each host's report what concerns the backends that it probes, and decides which are excluded.
     pub(super) fn merge<'a>(
         inputs: &Inputs,
         reports: impl Iterator<Item = (&'a str, &'a Report)>,
@@ -53,9 +53,11 @@ impl Verdicts {
 
         let unrouted = merged.add_unrouted_pods(inputs, &reports);
         for (port, judgements) in &mut merged.ports {
-            let count = backends.entry(*port).or_insert_with(|| inputs.backends(*port)).len();
+            let backend_count =
+                backends.entry(*port).or_insert_with(|| inputs.backends(*port)).len();
             let may_exclude = merged.alarms.contains_key(port) && inputs.may_exclude(*port);
-            compare(judgements, may_exclude.then_some(count / 2));
+            let max_exclusions = may_exclude.then_some(backend_count / 2);
+            compare(judgements, max_exclusions);
             if inputs.has_sticky_pods(*port) {
                 keep_sessions(judgements);
             }
@@ -69,7 +71,7 @@ impl Verdicts {
             let refusals = judgements
                 .values()
                 .filter(|judgement| judgement.evidence.verdict == Verdict::Fails(Fault::Refused));
-            if may_exclude && refusals.count() == count {
+            if may_exclude && refusals.count() == backend_count {
                 merged.refusing.insert(*port);
             }
         }
@@ -95,7 +97,9 @@ impl Verdicts {
         for &(host, report) in reports {
             for &(port, client) in &report.unrouted_clients {
                 let of_owner = reports.iter().find(|(name, _)| *name == inputs.entry_host(port));
-                if of_owner.is_none_or(|(_, report)| !report.routed_clients.contains(&client)) {
+                let owner_has_route =
+                    of_owner.is_some_and(|(_, report)| report.routed_clients.contains(&client));
+                if !owner_has_route {
                     continue;
                 }
 
@@ -111,7 +115,8 @@ impl Verdicts {
                         self.verdict(port, address).and_then(Verdict::failure).is_some();
                     if backend.node.as_deref() == Some(host) && !has_other_fault {
                         let evidence = verdict.clone().into();
-                        self.add(port, Judgement::new(backend, host, evidence), true);
+                        let affects_clients = true;
+                        self.add(port, Judgement::new(backend, host, evidence), affects_clients);
                         pods.insert((port, address));
                     }
                 }
@@ -226,6 +231,7 @@ impl Verdicts {
         frontends
     }
 
+    /// The frontend as the verdicts change it, or `None` to keep the planned one.
     fn exclude_faulty_backends(
         &self,
         inputs: &Inputs,
@@ -233,6 +239,7 @@ impl Verdicts {
         planned: &Frontend,
     ) -> Option<Frontend> {
         let judgements = self.ports.get(&port)?;
+        // A firewall that admits only the service proxy's path moves the whole port there.
         for Judgement { backend, host, evidence, .. } in judgements.values() {
             if let Verdict::NeedsProxy(fault @ Fault::Firewall(_)) = &evidence.verdict
                 && backend.route == Route::Local
@@ -247,6 +254,7 @@ impl Verdicts {
 
         let mut backends = planned.served_by().into_owned();
         if self.refusing.contains(&port) {
+            // All backends refuse, so those that only a TCP check has kept out take their place.
             let reserves = inputs.reserves(port);
             for (address, backend) in &mut backends {
                 backend.excluded &= !reserves.contains(address);
@@ -299,6 +307,7 @@ impl Verdicts {
             }
         }
 
+        // A real failure takes precedence over a fallback to the service proxy.
         let (is_proxied, finding) = failures
             .into_iter()
             .min_by_key(|(is_proxied, finding)| (*is_proxied, finding.severity))?;

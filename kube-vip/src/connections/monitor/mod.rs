@@ -136,6 +136,7 @@ impl Monitor {
         Some(self.verdicts().faulty_nodes.get(inputs.host())?.of_node(inputs.host()))
     }
 
+    /// A backend's warning or error: from its probes if there is a verdict, and otherwise from its handshakes.
     pub(crate) fn problem(&self, port: Port, backend: SocketAddr) -> Option<Condition> {
         let inputs = self.inputs();
         let verdicts = self.verdicts();
@@ -146,7 +147,8 @@ impl Monitor {
         }
 
         let traffic = self.shared.counts().traffic(&port.backend_address(backend))?;
-        traffic_finding(inputs.name(port), backend, traffic, false)
+        let stands_out = false;
+        traffic_finding(inputs.name(port), backend, traffic, stands_out)
     }
 
     /// The frontends with a local backend whose answers no client has acknowledged lately.

@@ -116,10 +116,11 @@ impl Task {
         }
     }
 
+    /// Reads the counters at each tick, and runs a [step](Self::step) shortly after any other event.
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         let mut next_tick = Instant::now();
         let mut ticks = 0;
-        let mut due = None;
+        let mut next_step = None;
 
         loop {
             let bulletin = OptionFuture::from(self.bulletin.as_mut().map(Bulletin::receive));
@@ -130,8 +131,8 @@ impl Task {
                     next_tick = self.next_tick(next_tick);
                     continue;
                 }
-                Some(()) = OptionFuture::from(due.map(sleep_until)) => {
-                    due = None;
+                Some(()) = OptionFuture::from(next_step.map(sleep_until)) => {
+                    next_step = None;
                     self.step();
                     continue;
                 }
@@ -141,27 +142,30 @@ impl Task {
                     }
                 }
                 Some(Ok((target, result))) = self.listeners.join_next() => {
-                    if self.schedule.finish_listener(target, result, Instant::now()) {
+                    let has_recovered = self.schedule.finish_listener(target, result, Instant::now());
+                    if has_recovered {
                         self.end_streak(target);
                     }
                 }
                 Some(Ok(results)) = self.traces.join_next() => self.finish_traces(results),
                 Some(Some((host, body))) = bulletin => {
-                    if !self.receive(host, &body) {
+                    let has_changed = self.receive(host, &body);
+                    if !has_changed {
                         continue;
                     }
                 }
                 Some(request) = requests.recv(), if self.own_requests.len() < MAX_REQUESTS => {
-                    self.own_requests.insert(RandomState::new().hash_one(0) as u32, request);
+                    let random_id = RandomState::new().hash_one(0) as u32;
+                    self.own_requests.insert(random_id, request);
                 }
             }
 
-            due.get_or_insert(Instant::now() + BATCH_WINDOW);
+            next_step.get_or_insert(Instant::now() + BATCH_WINDOW);
             next_tick = next_tick.min(Instant::now() + INTERVAL);
         }
     }
 
-    /// `ticks` counts the ticks since the last audit.
+    /// Does the periodic work. `ticks` counts the ticks since the last audit, which deletes stale map entries.
     fn tick(&mut self, ticks: u32) {
         let is_audit = ticks == 0;
         self.read_counters(is_audit);
@@ -170,6 +174,7 @@ impl Task {
         if ticks.is_multiple_of(2) || self.is_idle() {
             self.check_forwarding();
         }
+        // One more step after the last activity withdraws the verdicts and the report.
         if !self.is_quiet() || !self.was_quiet {
             self.step();
         }
@@ -178,7 +183,8 @@ impl Task {
     fn finish_traces(&mut self, results: Vec<(Target, Evidence)>) {
         self.next_trace = Instant::now() + TRACE_PAUSE;
         for (target, evidence) in results {
-            if self.schedule.finish_trace(target, evidence, Instant::now()) {
+            let has_recovered = self.schedule.finish_trace(target, evidence, Instant::now());
+            if has_recovered {
                 self.end_streak(target);
             }
         }
@@ -229,6 +235,7 @@ impl Task {
         self.request_probes(&backends.map(|backend| (backend, Sign::Withheld)).collect());
     }
 
+    /// Reads the handshake counters, clears the failures of backends that answer, and has the suspects probed.
     fn read_counters(&mut self, is_audit: bool) {
         let Some(reading) = self.reading() else { return };
         self.probe_refusing_backends(&reading);
@@ -255,6 +262,7 @@ impl Task {
         self.request_probes(&signs);
     }
 
+    /// Schedules probes of this host's backends that have a sign, in each frontend that uses them.
     fn request_probes(&mut self, signs: &BTreeMap<TransportAddr, Sign>) {
         if signs.is_empty() {
             return;
@@ -285,28 +293,28 @@ impl Task {
             .schedule
             .entries()
             .any(|(_, entry)| entry.is_alarm() && firewall_fault(entry).is_some());
-        let is_asked = self.reports.values().any(|(report, _)| report.fault.is_some());
-        if !is_doubtful && !is_asked {
+        let has_faulty_peer = self.reports.values().any(|(report, _)| report.fault.is_some());
+        if !is_doubtful && !has_faulty_peer {
             self.fault = None;
             self.forwards = false;
             return;
         }
 
-        let mut is_complete = true;
+        let mut has_all_results = true;
         let mut faults = Vec::new();
         for (port, pod) in forwarding_samples(&inputs) {
-            is_complete &=
+            has_all_results &=
                 self.schedule.request_probes(port, pod, Reason::Forwarding, Instant::now());
             faults.push(self.schedule.get(port, &pod).and_then(firewall_fault));
         }
-        if !is_complete {
+        if !has_all_results {
             return;
         }
 
         let are_all_blocked = faults.iter().all(Option::is_some);
-        let common = if are_all_blocked { faults.pop().flatten() } else { None };
-        self.forwards = is_asked && common.is_none() && !inputs.is_drained;
-        self.fault = if is_doubtful { common } else { None };
+        let node_fault = if are_all_blocked { faults.pop().flatten() } else { None };
+        self.forwards = has_faulty_peer && node_fault.is_none() && !inputs.is_drained;
+        self.fault = if is_doubtful { node_fault } else { None };
     }
 
     /// Whether there is nothing to probe or report.
@@ -319,6 +327,7 @@ impl Task {
             && !self.forwards
     }
 
+    /// Updates the schedule, publishes the merged verdicts of all hosts, reports to the peers, and starts due probes.
     fn step(&mut self) {
         self.was_quiet = self.is_quiet();
         let inputs = self.inputs();
@@ -357,6 +366,7 @@ impl Task {
 
         self.probe_witnesses(&inputs, &verdicts, now);
 
+        // The peers need only the verdicts of frontends that `doctor` has asked for, or that have an alarm.
         let mut shared_ports = requested;
         for (port, _) in verdicts.alarms() {
             shared_ports.insert(port);
@@ -397,6 +407,7 @@ impl Task {
         }
     }
 
+    /// Takes over the clients to which the programs have found no route, and forgets those that no longer matter.
     fn read_unrouted_clients(&mut self, is_audit: bool) {
         let inputs = self.inputs();
         let Some(counters) = &self.counters else { return };
@@ -426,6 +437,7 @@ impl Task {
         clients.into_iter().filter(|client| forwarding::has_route(*client)).collect()
     }
 
+    /// Tells the programs for which frontends they should pass refusals on, because a client's retry would fail too.
     fn update_no_retry(&mut self, verdicts: &Verdicts, now: Instant) {
         let Some(counters) = &self.counters else { return };
         let unresolved = self.schedule.refusing().filter(|target| !verdicts.is_excluded(*target));
@@ -472,6 +484,7 @@ impl Task {
         (requested, finished)
     }
 
+    /// Replies to this host's runs of `doctor` that all hosts have finished, or that have timed out.
     fn answer_requests(&mut self, own: &Report, verdicts: &Arc<Verdicts>, now: Instant) {
         let ended = self.own_requests.extract_if(.., |id, request| {
             let has_finished = |peer| {
@@ -501,6 +514,7 @@ impl Task {
         }
     }
 
+    /// Spawns the listener probes that are due, and one batch of traces unless another is running or has just ended.
     fn start_probes(&mut self, inputs: &Arc<Inputs>, now: Instant) {
         let room = MAX_LISTENER_PROBES - self.listeners.len();
         for (port, backend, is_suspect) in self.schedule.start_listeners(room) {
@@ -556,6 +570,7 @@ fn forwarding_samples(inputs: &Inputs) -> impl Iterator<Item = (Port, Backend)> 
     samples.take(FORWARDING_SAMPLES)
 }
 
+/// Traces the clients' path to each backend on a blocking thread, and completes the verdicts with other checks.
 async fn trace(
     shared: Arc<Shared>,
     inputs: Arc<Inputs>,
@@ -586,7 +601,7 @@ async fn trace(
     targets.into_iter().zip(join_all(checks).await).collect()
 }
 
-/// Adds what a trace cannot see.
+/// Adds what a trace cannot see: a dead gateway, a UDP Pod that ignores clients, and the way to other nodes' Pods.
 async fn complete_evidence(
     shared: &Shared,
     inputs: &Inputs,
