@@ -20,6 +20,11 @@ const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ICMPV6: u8 = 58;
+/// ICMPv6 types.
+const NEIGHBOUR_SOLICITATION: u8 = 135;
+const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+/// The first word of an IPv6 header: version 6, without a traffic class or flow label.
+const IPV6_FIRST_WORD: u32 = 0x6000_0000;
 pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 
@@ -92,13 +97,17 @@ pub(crate) fn split(frame: &[u8]) -> Option<(Mac, &[u8])> {
 
 /// The IP and MAC address that a frame claims: the ARP sender, or the target of a neighbour advertisement.
 pub(crate) fn claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
-    match frame.get(12..14)? {
-        [8, 6] => {
+    let ethertype = u16::from_be_bytes(*frame.get(12..)?.first_chunk()?);
+    match ethertype {
+        ETHERTYPE_ARP => {
             let sender: [u8; 4] = frame.get(28..32)?.try_into().ok()?;
             Some((sender.into(), mac_at(frame, 22)?))
         }
         // Neighbour advertisements (RFC 4861) are sent without extension headers.
-        [0x86, 0xdd] if frame.get(20) == Some(&58) && frame.get(54) == Some(&136) => {
+        ETHERTYPE_IPV6
+            if frame.get(20) == Some(&ICMPV6)
+                && frame.get(54) == Some(&NEIGHBOUR_ADVERTISEMENT) =>
+        {
             let target: [u8; 16] = frame.get(62..78)?.try_into().ok()?;
             Some((target.into(), mac_at(frame, 6)?))
         }
@@ -140,7 +149,7 @@ pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISE
 
     let mut message = [0; 32];
     let mut out = &mut message[..];
-    out.put_slice(&[136, 0, 0, 0]);
+    out.put_slice(&[NEIGHBOUR_ADVERTISEMENT, 0, 0, 0]);
     out.put_slice(&[OVERRIDE, 0, 0, 0]);
     out.put_slice(&vip.octets());
     out.put_slice(&[TARGET_LINK_LAYER_ADDRESS, 1]);
@@ -154,7 +163,7 @@ pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISE
 /// A neighbour solicitation from `::` to the address's solicited-node group.
 fn neighbour_probe(mac: Mac, address: Ipv6Addr) -> [u8; SOLICITATION] {
     let mut message = [0; 24];
-    message[0] = 135;
+    message[0] = NEIGHBOUR_SOLICITATION;
     message[8..].copy_from_slice(&address.octets());
 
     let mut frame = [0; SOLICITATION];
@@ -179,7 +188,7 @@ fn put_discovery(
     message[2..4].copy_from_slice(&checksum.to_ne_bytes());
 
     put_ethernet(&mut out, multicast_mac(destination), mac, ETHERTYPE_IPV6);
-    out.put_u32(0x6000_0000);
+    out.put_u32(IPV6_FIRST_WORD);
     out.put_u16(message.len() as u16);
     // Receivers drop neighbour discovery with any other hop limit (RFC 4861 §7.1.2).
     out.put_slice(&[ICMPV6, 255]);
@@ -198,16 +207,19 @@ pub(crate) fn ethernet(source: Mac, destination: Mac, v4: bool, packet: &[u8]) -
 
 /// A packet between two addresses of one family (RFC 791 §3.1 with DF set, RFC 8200 §3).
 pub(crate) fn ip(from: IpAddr, to: IpAddr, protocol: u8, ttl: u8, payload: &[u8]) -> Vec<u8> {
+    const DONT_FRAGMENT: u8 = 0x40;
+
     let addresses = [octets(from), octets(to)].concat();
 
     let mut header = Vec::new();
     if to.is_ipv4() {
+        // Version 4, and a header of five words.
         header.put_u16(0x4500);
         header.put_u16(20 + payload.len() as u16);
-        header.put_slice(&[0, 0, 0x40, 0, ttl, protocol]);
+        header.put_slice(&[0, 0, DONT_FRAGMENT, 0, ttl, protocol]);
         header.put_u16_ne(internet_checksum(&[&header, &addresses]));
     } else {
-        header.put_u32(0x6000_0000);
+        header.put_u32(IPV6_FIRST_WORD);
         header.put_u16(payload.len() as u16);
         header.put_slice(&[protocol, ttl]);
     }
@@ -247,6 +259,7 @@ pub(crate) fn tcp_with_data(
     let mut segment = [from.port(), to.port()].map(u16::to_be_bytes).concat();
     segment.put_u32(header.sequence);
     segment.put_u32(header.acknowledgement);
+    // The header's length, the flags, and the largest window.
     segment.put_slice(&[WORDS << 4, header.flags, 0xff, 0xff]);
 
     let length = u16::from(WORDS) * 4 + data.len() as u16;
@@ -254,7 +267,8 @@ pub(crate) fn tcp_with_data(
     let sum = internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &segment, data]);
 
     segment.put_u16_ne(sum);
-    segment.put_u16(0);
+    let urgent_pointer = 0;
+    segment.put_u16(urgent_pointer);
     segment.put_slice(data);
     segment
 }

@@ -35,6 +35,7 @@ fn hierarchy_limit(root: &Path, line: &str) -> Option<u64> {
     let (_id, rest) = line.split_once(':')?;
     let (controllers, path) = rest.split_once(":/")?;
     let (mount, file) = match controllers {
+        // The line of cgroup v2 names no controllers.
         "" => ("sys/fs/cgroup", "memory.max"),
         "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
         _ => return None,
@@ -103,12 +104,12 @@ unsafe extern "C" fn drop_read_only_pages(
         }
 
         // SAFETY: `sysconf` takes only an integer.
-        let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.unsigned_abs() as usize;
-        let from = start + part.p_vaddr as usize;
-        let first = from - from % page;
-        let length = from + part.p_memsz as usize - first;
+        let page_size = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.unsigned_abs() as usize;
+        let segment_start = start + part.p_vaddr as usize;
+        let first_page = segment_start - segment_start % page_size;
+        let length = segment_start + part.p_memsz as usize - first_page;
         // SAFETY: these pages are file-backed and unmodified, so they fault back in unchanged.
-        unsafe { libc::madvise(first as *mut c_void, length, libc::MADV_DONTNEED) };
+        unsafe { libc::madvise(first_page as *mut c_void, length, libc::MADV_DONTNEED) };
     }
     1
 }

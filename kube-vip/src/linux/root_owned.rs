@@ -37,12 +37,14 @@ pub(crate) fn check(path: &Path) -> Result<(), String> {
             return Err(format!("{shown} is not owned by root; run `chown root {shown}`"));
         }
 
-        let others =
+        // Group 0 is assumed to contain only root.
+        let foreign_write_bits =
             if metadata.gid() == 0 { libc::S_IWOTH } else { libc::S_IWOTH | libc::S_IWGRP };
+        // In a sticky directory such as /tmp, others cannot replace root's files.
         let is_sticky = metadata.is_dir() && metadata.mode() & libc::S_ISVTX != 0;
         if metadata.is_symlink() {
             check(&part.with_file_name(fs::read_link(part).map_err(failed)?))?;
-        } else if metadata.mode() & others != 0 && !is_sticky {
+        } else if metadata.mode() & foreign_write_bits != 0 && !is_sticky {
             return Err(format!("{shown} is writable by other users; run `chmod go-w {shown}`"));
         }
     }

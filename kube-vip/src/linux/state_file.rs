@@ -177,6 +177,7 @@ impl StateFile {
     }
 }
 
+/// Verifies a file's format and checksum, and returns its header and its content without the line end.
 fn parse(mut bytes: Vec<u8>) -> Result<(Header, Vec<u8>), StateFileError> {
     let header_end = bytes.iter().position(|byte| *byte == b'\n').ok_or(StateFileError::Corrupt)?;
     let header: Header =
@@ -185,13 +186,15 @@ fn parse(mut bytes: Vec<u8>) -> Result<(Header, Vec<u8>), StateFileError> {
         return Err(StateFileError::Format(header.format));
     }
 
-    let end = bytes.len().saturating_sub(CHECKSUM_LENGTH);
-    let (covered, checksum) = bytes.split_at(end);
-    if end < header_end + 2 || checksum != checksum_line(digest(&SHA256, covered)).as_bytes() {
+    let checksum_start = bytes.len().saturating_sub(CHECKSUM_LENGTH);
+    let (covered, checksum) = bytes.split_at(checksum_start);
+    // The header and the content each end with a newline.
+    let is_truncated = checksum_start < header_end + 2;
+    if is_truncated || checksum != checksum_line(digest(&SHA256, covered)).as_bytes() {
         return Err(StateFileError::Corrupt);
     }
 
-    bytes.truncate(end - 1);
+    bytes.truncate(checksum_start - 1);
     bytes.drain(..=header_end);
     Ok((header, bytes))
 }

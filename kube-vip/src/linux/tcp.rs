@@ -37,6 +37,7 @@ pub(crate) fn bind_group(
             socket.set_reuse_port(is_shared || index > 0)
         })?;
 
+        // Once it is bound, the first socket must let the others join.
         socket.set_reuse_port(is_shared || count > 1)?;
         socket.listen(GROUP_BACKLOG)?;
         sockets.push(socket);
@@ -52,6 +53,7 @@ pub(crate) fn awaits_acknowledgement(socket: RawFd) -> bool {
     result == 0 && bytes > 0
 }
 
+/// Binds a socket, after calling `prepare` on it. A dual-stack `[::]` falls back to `0.0.0.0` without IPv6.
 fn open(
     address: SocketAddr,
     is_ipv6_only: bool,

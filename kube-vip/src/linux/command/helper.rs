@@ -61,6 +61,7 @@ pub(crate) async fn answer(
     let result = if is_listed(&command) {
         tokio::select! {
             result = super::run_here(&command) => result,
+            // The agent sends nothing more, so this read ends when it hangs up. That cancels the command.
             _ = stream.read_u8() => return Ok(()),
         }
     } else {

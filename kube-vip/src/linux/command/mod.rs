@@ -44,6 +44,7 @@ pub(crate) async fn run(command: &Command) -> Result<(), CommandError> {
     }
 }
 
+/// Runs the command as a child of this process, which a thread of its own starts and reaps.
 async fn run_here(command: &Command) -> Result<(), CommandError> {
     let command = command.clone();
     let (sender, result) = oneshot::channel();
@@ -82,11 +83,13 @@ fn spawn(command: &Command) -> Result<Child, CommandError> {
         })
 }
 
+/// Waits for the child, and kills its process group on timeout or cancellation.
 fn wait(
     child: &mut Child,
     timeout: Duration,
     is_cancelled: impl Fn() -> bool,
 ) -> Result<ExitStatus, CommandError> {
+    // A timeout that overflows means that there is none.
     let Some(deadline) = Instant::now().checked_add(timeout) else {
         return child.wait().map_err(|error| wait_failed(&error));
     };

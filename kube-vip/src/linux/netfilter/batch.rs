@@ -258,7 +258,7 @@ impl Batch {
         AnonymousSet(number)
     }
 
-    /// Returns the set's id within the batch.
+    /// Creates a set, and returns its id within the batch. Attribute numbers are those of `enum nft_set_attributes`.
     fn write_set(&mut self, table: Table<'_>, set: Set<'_>, flags: u32) -> u32 {
         const VERDICTS: u32 = 0xffff_ff00;
 
@@ -285,6 +285,7 @@ impl Batch {
         self.write_elements(table, set, None, [element].into_iter());
     }
 
+    /// Adds elements to a set. `number` is the set's id within the batch, which identifies an anonymous one.
     fn write_elements<'e>(
         &mut self,
         table: Table<'_>,
@@ -366,11 +367,11 @@ impl Batch {
         self.allow_split();
         let mut parts = Vec::new();
         let mut start = Self::new().bytes.len();
-        for (last, end) in self.splits {
-            let is_rest = end == self.bytes.len() && end > start;
-            if is_rest || end - start >= MIN_PART_BYTES {
+        for (last_message, end) in self.splits {
+            let is_final_part = end == self.bytes.len() && end > start;
+            if is_final_part || end - start >= MIN_PART_BYTES {
                 let mut part = Self::new();
-                part.last = part.bytes.len() + last - start;
+                part.last = part.bytes.len() + last_message - start;
                 part.bytes.extend(&self.bytes[start..end]);
                 parts.push(part);
                 start = end;
@@ -408,6 +409,7 @@ impl Batch {
     ) {
         self.last = self.bytes.len();
         let bytes = &mut self.bytes;
+        // The length is filled in at the end.
         bytes.extend([0; 4]);
         bytes.extend(kind.to_ne_bytes());
         bytes.extend((REQUEST | flags).to_ne_bytes());
@@ -448,6 +450,7 @@ pub(super) fn request(
 }
 
 impl Hook<'_> {
+    /// Writes the hook's number, priority and devices (`enum nft_hook_attributes`).
     fn write(self, out: &mut Attributes<'_>) {
         const DEVICE: u16 = 1;
 

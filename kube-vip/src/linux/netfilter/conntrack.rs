@@ -135,11 +135,11 @@ impl Connection {
     fn read(message: &[u8]) -> Option<Self> {
         let name = attributes::find(message, ORIGINAL)?;
         let (protocol, client, target) = parse_tuple(name)?;
-        let (_, server, answered) = parse_tuple(attributes::find(message, REPLY)?)?;
-        let addresses = [client, target, server, answered].map(|end| end.ip());
+        let (_, server, nat_source) = parse_tuple(attributes::find(message, REPLY)?)?;
+        let addresses = [client, target, server, nat_source].map(|end| end.ip());
 
-        let status = attributes::find(message, STATUS).and_then(<[u8]>::last);
-        let is_replied = status.is_none_or(|bits| bits & SEEN_REPLY != 0);
+        let low_status_byte = attributes::find(message, STATUS).and_then(<[u8]>::last);
+        let is_replied = low_status_byte.is_none_or(|bits| bits & SEEN_REPLY != 0);
         let state = TCP_STATE.into_iter().try_fold(message, attributes::find);
         let is_closed = matches!(state, Some([state]) if CLOSED_STATES.contains(state));
 
@@ -149,7 +149,7 @@ impl Connection {
             server,
             addresses,
             client_port: client.port(),
-            source_port: answered.port(),
+            source_port: nat_source.port(),
             is_replied,
             is_closed,
             name: name.to_owned(),
@@ -165,8 +165,17 @@ impl Connection {
     }
 }
 
+/// Builds a request for the connections with this original destination.
+///
 /// Omits an IPv6 address, because `ctnetlink_filter_match_tuple` inverts that comparison in older kernels.
 fn filtered_dump(target: SocketAddr, protocol: u8) -> Vec<u8> {
+    const CTA_TUPLE_IP: u16 = 1;
+    const CTA_TUPLE_PROTO: u16 = 2;
+    const CTA_IP_V4_DST: u16 = 2;
+    const CTA_PROTO_NUM: u16 = 1;
+    const CTA_PROTO_DST_PORT: u16 = 3;
+    const CTA_FILTER_ORIG_FLAGS: u16 = 1;
+
     let mut flags = BY_PROTOCOL | BY_DESTINATION_PORT;
     let mut family = libc::AF_INET6;
     if target.is_ipv4() {
@@ -177,16 +186,18 @@ fn filtered_dump(target: SocketAddr, protocol: u8) -> Vec<u8> {
     request(GET, libc::NLM_F_DUMP as u16, family as u8, |request: &mut Attributes<'_>| {
         request.nest(ORIGINAL, |tuple| {
             if let IpAddr::V4(address) = target.ip() {
-                tuple.nest(1, |addresses| {
-                    addresses.bytes(2, &address.octets());
+                tuple.nest(CTA_TUPLE_IP, |addresses| {
+                    addresses.bytes(CTA_IP_V4_DST, &address.octets());
                 });
             }
-            tuple.nest(2, |transport| {
-                transport.bytes(1, &[protocol]).bytes(3, &target.port().to_be_bytes());
+            tuple.nest(CTA_TUPLE_PROTO, |transport| {
+                transport
+                    .bytes(CTA_PROTO_NUM, &[protocol])
+                    .bytes(CTA_PROTO_DST_PORT, &target.port().to_be_bytes());
             });
         });
         request.nest(FILTER, |filter| {
-            filter.bytes(1, &flags.to_ne_bytes());
+            filter.bytes(CTA_FILTER_ORIG_FLAGS, &flags.to_ne_bytes());
         });
     })
 }

@@ -71,23 +71,24 @@ impl LegacyTable {
         tables
     }
 
-    /// `None` if the table has changed since it was listed.
+    /// Reads all rules and policies; `None` if the table has changed since it was listed.
     pub(crate) fn rules(&self) -> Option<Vec<LegacyRule>> {
         let reply = self.query(GET_ENTRIES, word(&self.info, SIZE)?)?;
         let (_, header_size) = GET_ENTRIES;
         let entries = split_entries(&reply[header_size..], self.is_ipv4)?;
 
-        let mut starts = self.built_in_chains()?;
+        let mut chains_by_offset = self.built_in_chains()?;
         for entry in &entries {
             if let Some(name) = entry.chain_name() {
-                starts.insert(entry.end, name);
+                chains_by_offset.insert(entry.end, name);
             }
         }
 
         let mut rules = Vec::new();
         for entry in entries.iter().filter(|entry| entry.chain_name().is_none()) {
-            let (_, chain) = starts.range(..entry.end).next_back()?;
-            let rule = entry.parse(&starts, self.is_ipv4)?;
+            // An entry belongs to the last chain that starts before its end.
+            let (_, chain) = chains_by_offset.range(..entry.end).next_back()?;
+            let rule = entry.parse(&chains_by_offset, self.is_ipv4)?;
             rules.push(LegacyRule { chain: (*chain).to_owned(), rule, packets: entry.packets });
         }
         Some(rules)
@@ -104,12 +105,14 @@ impl LegacyTable {
         Some(starts)
     }
 
+    /// Reads a socket option whose value is a header of this length, followed by `size` bytes.
     fn query(&self, (option, header): (i32, usize), size: u32) -> Option<Vec<u8>> {
         let domain = if self.is_ipv4 { Domain::IPV4 } else { Domain::IPV6 };
         let level = if self.is_ipv4 { libc::SOL_IP } else { libc::SOL_IPV6 };
         let socket = Socket::new(domain, Type::DGRAM, None).ok()?;
 
         let mut buffer = vec![0_u8; header + size as usize];
+        // The request has the table's name in 32 bytes, and then the size.
         buffer[..self.name.len()].copy_from_slice(self.name.as_bytes());
         buffer[32..36].copy_from_slice(&size.to_ne_bytes());
 
@@ -134,6 +137,7 @@ struct Entry<'a> {
     packets: u64,
 }
 
+/// Splits a table into its entries; `None` if one is malformed.
 fn split_entries(bytes: &[u8], is_ipv4: bool) -> Option<Vec<Entry<'_>>> {
     // The sizes of `ipt_ip` and of `ipt_entry`, which ends with two counters.
     let ip_size = if is_ipv4 { 84 } else { 136 };
@@ -143,7 +147,7 @@ fn split_entries(bytes: &[u8], is_ipv4: bool) -> Option<Vec<Entry<'_>>> {
     let mut offset = 0;
     while offset < bytes.len() {
         let entry = &bytes[offset..];
-        let target = usize::from(u16::from_ne_bytes(field(entry, ip_size + 4)?));
+        let target_offset = usize::from(u16::from_ne_bytes(field(entry, ip_size + 4)?));
         let length = usize::from(u16::from_ne_bytes(field(entry, ip_size + 6)?));
 
         offset += length;
@@ -151,8 +155,9 @@ fn split_entries(bytes: &[u8], is_ipv4: bool) -> Option<Vec<Entry<'_>>> {
             end: offset,
             ip: &entry[..ip_size],
             extensions: entry.get(header..length)?,
-            target_name: text(entry.get(target + 2..)?)?,
-            target_info: entry.get(target + 32..length)?,
+            // `xt_entry_target` has 32 bytes, and its name follows a 16-bit size.
+            target_name: text(entry.get(target_offset + 2..)?)?,
+            target_info: entry.get(target_offset + 32..length)?,
             packets: u64::from_ne_bytes(field(entry, header - 16)?),
         });
     }
@@ -165,10 +170,12 @@ impl<'a> Entry<'a> {
         if self.target_name == "ERROR" { text(self.target_info) } else { None }
     }
 
+    /// Parses the entry as a rule. `chains` has the names of the chains by the offset of their first entry.
     fn parse(&self, chains: &BTreeMap<usize, &str>, is_ipv4: bool) -> Option<ParsedRule> {
         let mut selector = parse_entry(self.ip, self.extensions, is_ipv4)?;
         let mut targets = Vec::new();
 
+        // The standard target has no name. Its data is a negative verdict, or the offset to continue at.
         if self.target_name.is_empty() {
             let verdict = i32::from_ne_bytes(field(self.target_info, 0)?);
             let offset = usize::try_from(verdict).ok();
@@ -178,6 +185,7 @@ impl<'a> Entry<'a> {
             selector.action = match verdict {
                 DROP => Action::Deny,
                 ACCEPT => Action::Accept,
+                // A rule without a target continues at the next entry.
                 _ if offset == Some(self.end) => Action::None,
                 _ => Action::Branch,
             };

@@ -34,7 +34,9 @@ impl Filter {
         self.lacks(family, None, Some(Expression::Duplicate(One)))
     }
 
-    /// Tries a rule in a table that the same transaction deletes.
+    /// Whether the kernel lacks the module for a hook or for a rule's `last` expression.
+    ///
+    /// Tries them in a table that the same transaction deletes.
     fn lacks(&self, family: Family, hook: Option<Hook<'_>>, last: Option<Expression<'_>>) -> bool {
         let table = Table { family, name: "kube-vip.probe" };
         let mut rule = vec![Expression::Put(One, &[0; 16]), Expression::Put(Word(4), &[0; 4])];

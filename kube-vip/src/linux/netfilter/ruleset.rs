@@ -111,6 +111,7 @@ impl Filter {
         Ok(generation)
     }
 
+    /// Lists the tables that can filter IP packets, except dormant ones.
     pub(crate) fn tables(&self) -> Result<Vec<ListedTable>, NetfilterError> {
         let mut tables = Vec::new();
         for (number, family) in FAMILIES {
@@ -210,17 +211,33 @@ pub(super) struct ListedElement {
 }
 
 pub(super) fn read_elements(message: &[u8]) -> impl Iterator<Item = ListedElement> {
-    attributes::all(attributes::find(message, 3).unwrap_or_default()).filter_map(|(_, element)| {
-        let verdict = attributes::find(element, 2).and_then(|data| attributes::find(data, 2));
+    const LIST_ELEMENTS: u16 = 3;
+    const KEY: u16 = 1;
+    const DATA: u16 = 2;
+    const FLAGS: u16 = 3;
+    const KEY_END: u16 = 10;
+    const DATA_VERDICT: u16 = 2;
+    const VERDICT_CHAIN: u16 = 2;
+    const INTERVAL_END: u32 = 1;
+
+    let elements = attributes::find(message, LIST_ELEMENTS).unwrap_or_default();
+    attributes::all(elements).filter_map(|(_, element)| {
+        let verdict =
+            attributes::find(element, DATA).and_then(|data| attributes::find(data, DATA_VERDICT));
         Some(ListedElement {
-            chain: verdict.and_then(|verdict| attributes::text(verdict, 2)).map(str::to_owned),
-            key: attributes::data(element, 1)?.to_vec(),
-            is_member: attributes::number(element, 3).is_none_or(|flags| flags & 1 == 0),
-            last: attributes::data(element, 10).map(<[u8]>::to_vec),
+            chain: verdict
+                .and_then(|verdict| attributes::text(verdict, VERDICT_CHAIN))
+                .map(str::to_owned),
+            key: attributes::data(element, KEY)?.to_vec(),
+            is_member: attributes::number(element, FLAGS)
+                .is_none_or(|flags| flags & INTERVAL_END == 0),
+            last: attributes::data(element, KEY_END).map(<[u8]>::to_vec),
         })
     })
 }
 
+/// The first and last key of each member of a set. The kernel lists most intervals as two elements: the first key, and
+/// the one behind the last.
 fn join_intervals(mut elements: Vec<ListedElement>) -> Vec<Bounds> {
     elements.sort_unstable();
     let has_intervals = elements.iter().any(|element| !element.is_member);
@@ -238,6 +255,7 @@ fn join_intervals(mut elements: Vec<ListedElement>) -> Vec<Bounds> {
     bounds.collect()
 }
 
+/// Subtracts one from a big-endian number.
 fn predecessor(key: &[u8]) -> Vec<u8> {
     let mut key = key.to_vec();
     for byte in key.iter_mut().rev() {

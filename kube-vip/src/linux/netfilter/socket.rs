@@ -106,6 +106,7 @@ impl Filter {
             while let Some(length) =
                 rest.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes) as usize)
             {
+                // The minimum keeps a malformed length of 0 from stalling the loop.
                 let message = rest.get(..length.max(4)).unwrap_or(rest);
                 match error_code(message) {
                     Some(0) => return Ok(()),
@@ -121,6 +122,7 @@ impl Filter {
         }
     }
 
+    /// Sends messages and reads all replies. Returns the kernel's first error, and also fails without an acknowledgement.
     pub(super) fn send(&self, messages: &[u8]) -> Result<(), NetfilterError> {
         self.0.send(messages, 0).map_err(NetfilterError::Reach)?;
 

@@ -83,6 +83,7 @@ fn parse(message: &[u8]) -> Option<TraceEvent> {
 
     let policy = number(attributes, POLICY);
     let verdict = policy.or_else(|| number(find(attributes, VERDICT)?, 1))?;
+    // The upper bytes hold a queue number or an error number (`NF_VERDICT_MASK`).
     let verdict = (verdict & 0xff).cast_signed();
     let handle = match policy {
         Some(_) => None,

@@ -32,6 +32,7 @@ struct Parser<'a> {
     is_ipv4: Option<bool>,
 }
 
+/// Finds out what a rule tests and does. `list_set` returns the elements of a set that the rule names.
 pub(crate) fn parse_rule(
     expressions: &[u8],
     mut list_set: impl FnMut(&str) -> Rc<ListedSet>,
@@ -47,7 +48,9 @@ pub(crate) fn parse_rule(
 
     for (_, expression) in all(expressions) {
         let name = text(expression, 1).unwrap_or_default();
-        if parser.expression(name, find(expression, 2).unwrap_or_default()).is_none() {
+        let body = find(expression, 2).unwrap_or_default();
+        let is_understood = parser.expression(name, body).is_some();
+        if !is_understood {
             parser.registers.clear();
             parser.selector.is_opaque = true;
             parser.selector.may_mean_host |= matches!(name, "fib" | "socket");
@@ -62,7 +65,9 @@ pub(crate) fn parse_rule(
 }
 
 impl Parser<'_> {
-    /// `None` if the expression is not understood.
+    /// Applies one expression to the registers and the selector; `None` if it is not understood.
+    ///
+    /// Attribute numbers are those of `enum nft_NAME_attributes`.
     fn expression(&mut self, name: &str, body: &[u8]) -> Option<()> {
         const META_NFPROTO: u32 = 15;
         const META_L4PROTO: u32 = 16;
@@ -131,6 +136,8 @@ impl Parser<'_> {
         self.registers.push(Loaded { offset, field, mask: vec![u8::MAX; length] });
     }
 
+    /// Records which field of the packet a `payload` expression loads.
+    ///
     /// A prefix of whole bytes is a shorter load, and `nft` may merge those of a source and a destination.
     fn payload(&mut self, body: &[u8]) -> Option<()> {
         const LINK: u32 = 0;
@@ -139,7 +146,11 @@ impl Parser<'_> {
 
         let offset = self.overwrite(body, 1)?;
         let length = number(body, 4)? as usize;
-        match (number(body, 2)?, number(body, 3)?, length) {
+        let header = number(body, 2)?;
+        let header_offset = number(body, 3)?;
+
+        // IPv4 has the protocol at 9 and the addresses at 12 and 16. IPv6 has them at 6, 8 and 24.
+        match (header, header_offset, length) {
             (LINK, 6, _) | (LINK, 0, 7..) => self.selector.reads_source_mac = true,
             (NETWORK, 12, 1..=4) | (NETWORK, 8, 2..=16) => self.load(offset, Field::Source, length),
             (NETWORK, 12, 5..=8) => {
@@ -156,6 +167,7 @@ impl Parser<'_> {
         Some(())
     }
 
+    /// Records a `ct` expression that loads the NAT status, or the destination from before NAT.
     fn conntrack(&mut self, body: &[u8]) -> Option<()> {
         const STATUS: u32 = 2;
         const PROTO_DST: u32 = 12;
@@ -167,7 +179,8 @@ impl Parser<'_> {
         let key = number(body, 2)?;
         self.selector.reads_nat_status |= key == STATUS;
 
-        let field = match (key, find(body, 3)) {
+        let direction = find(body, 3);
+        let field = match (key, direction) {
             (PROTO_DST, Some([ORIGINAL])) => Field::Port,
             (DST_IP, Some([ORIGINAL])) => Field::Address4,
             (DST_IP6, Some([ORIGINAL])) => Field::Address6,
@@ -199,6 +212,7 @@ impl Parser<'_> {
         Some(())
     }
 
+    /// Adds a `cmp` expression as a range of values. A strict comparison is taken to include its bound.
     fn comparison(&mut self, body: &[u8]) -> Option<()> {
         const EQUAL: u32 = 0;
         const DIFFERENT: u32 = 1;
@@ -217,11 +231,16 @@ impl Parser<'_> {
         Some(())
     }
 
+    /// Adds a `lookup` expression as a condition. The set is listed only if it has destinations or verdicts.
     fn lookup(&mut self, body: &[u8]) -> Option<()> {
+        const INVERTED: u32 = 1;
+        const VERDICT_REGISTER: u32 = 0;
+
         let name = text(body, 1)?;
         let offset = register(body, 2)?;
-        let is_negated = number(body, 5).is_some_and(|flags| flags & 1 != 0);
-        let is_verdict_map = number(body, 3) == Some(0);
+        let is_negated = number(body, 5).is_some_and(|flags| flags & INVERTED != 0);
+        let is_verdict_map = number(body, 3) == Some(VERDICT_REGISTER);
+        let is_anonymous = name.starts_with("__");
 
         let fields = self.fields_from(offset);
         let has_destination = fields.iter().any(|loaded| loaded.field != Field::Source);
@@ -229,7 +248,7 @@ impl Parser<'_> {
             if has_destination || is_verdict_map { (self.list_set)(name) } else { Rc::default() };
 
         // Packets and timeouts change a named set without a new generation of the ruleset.
-        if has_destination && !name.starts_with("__") {
+        if has_destination && !is_anonymous {
             self.selector.is_opaque = true;
             self.selector.may_mean_host |= fields.iter().any(|loaded| loaded.field.is_address());
         }
@@ -242,6 +261,7 @@ impl Parser<'_> {
         Some(())
     }
 
+    /// Records the verdict of an `immediate` expression. Any other value only overwrites a register.
     fn immediate(&mut self, body: &[u8]) -> Option<()> {
         const DROP: u32 = 0;
         const ACCEPT: u32 = 1;
@@ -266,6 +286,7 @@ impl Parser<'_> {
             .collect()
     }
 
+    /// Records that the rule compares the registers from `offset` on with these ranges of values.
     fn add_condition(&mut self, offset: usize, values: &[Bounds], is_negated: bool) {
         self.selector.is_conditional = true;
 

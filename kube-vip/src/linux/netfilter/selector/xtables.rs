@@ -39,6 +39,7 @@ pub(in crate::linux::netfilter) fn parse_entry(
     }
 }
 
+/// Reads the addresses and the protocol that a `struct ipt_ip` or `ip6t_ip6` selects.
 fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     const INVERTED_SOURCE: u8 = 0x08;
     const INVERTED_DESTINATION: u8 = 0x10;
@@ -48,6 +49,7 @@ fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     let protocol = short(ip, if is_ipv4 { 80 } else { 128 })? as u8;
     let inverted = *ip.get(if is_ipv4 { 83 } else { 132 })?;
 
+    // The structure begins with the source, the destination, and a mask for each.
     let mut fields = ip.chunks(field.length());
     let destination = fields.nth(1)?;
     let source_mask = fields.next()?;
@@ -107,16 +109,24 @@ pub(super) fn add_target(selector: &mut Selector, name: &str, info: &[u8]) {
     };
 }
 
-/// `struct xt_tcp`, `xt_udp` or `xt_multiport_v1`. `None` if the destination ports are inverted.
+/// Adds the destination ports of a `struct xt_tcp`, `xt_udp` or `xt_multiport_v1`. `None` if they are inverted.
 fn add_ports(selector: &mut Selector, name: &str, info: &[u8]) -> Option<()> {
     const INVERTED: u8 = 2;
     const SOURCE_PORTS: u8 = 0;
+    // The offsets of the inversion flags.
+    const TCP_INVERSION: usize = 11;
+    const UDP_INVERSION: usize = 8;
+    const MULTIPORT_INVERSION: usize = 47;
 
     let ranges = match name {
-        "tcp" if info.get(11)? & INVERTED == 0 => vec![short(info, 4)?..=short(info, 6)?],
-        "udp" if info.get(8)? & INVERTED == 0 => vec![short(info, 4)?..=short(info, 6)?],
+        "tcp" if info.get(TCP_INVERSION)? & INVERTED == 0 => {
+            vec![short(info, 4)?..=short(info, 6)?]
+        }
+        "udp" if info.get(UDP_INVERSION)? & INVERTED == 0 => {
+            vec![short(info, 4)?..=short(info, 6)?]
+        }
         "multiport" if *info.first()? == SOURCE_PORTS => return Some(()),
-        "multiport" if *info.get(47)? == 0 => listed_ports(info)?,
+        "multiport" if *info.get(MULTIPORT_INVERSION)? == 0 => listed_ports(info)?,
         _ => return None,
     };
     if ranges.contains(&(0..=u16::MAX)) {
@@ -133,6 +143,7 @@ fn add_ports(selector: &mut Selector, name: &str, info: &[u8]) -> Option<()> {
     Some(())
 }
 
+/// The ports of a `struct xt_multiport_v1`, which has their count at offset 1, the ports at 2, and range flags at 32.
 fn listed_ports(info: &[u8]) -> Option<Vec<RangeInclusive<u16>>> {
     let mut ranges = Vec::new();
     for index in 0..usize::from(*info.get(1)?) {
@@ -156,7 +167,7 @@ fn add_set(selector: &mut Selector, info: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// `struct xt_conntrack_mtinfo3`.
+/// Adds what a `struct xt_conntrack_mtinfo3` tests: the NAT state, and the destination from before NAT.
 fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
     const ORIGINAL_ADDRESS: u16 = 1 << 3;
     const ORIGINAL_PORT: u16 = 1 << 9;
@@ -164,7 +175,8 @@ fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
 
     let flags = short(info, 146)?;
     let inverted = short(info, 148)?;
-    selector.reads_nat_status |= short(info, 150)? & STATE_DNAT != 0;
+    let states = short(info, 150)?;
+    selector.reads_nat_status |= states & STATE_DNAT != 0;
     if flags & (ORIGINAL_ADDRESS | ORIGINAL_PORT) == 0 {
         return Some(());
     }
