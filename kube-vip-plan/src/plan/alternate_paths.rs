@@ -19,6 +19,7 @@ type AlternatePaths = BTreeMap<String, AlternatePath>;
 /// default link.
 const MAX_ALTERNATE_PATHS: usize = 128;
 
+/// Plans the forced tunnels, and the per-link paths if all of them fit.
 pub(super) fn plan(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let mut alternate_paths = tunnels(view, nodes);
     let links = links(view, nodes);
@@ -57,6 +58,7 @@ fn tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     AlternatePaths::from_iter(tunnels)
 }
 
+/// A tunnel over the link to an on-link peer. Both hosts need an address of the IP family.
 fn tunnel_hop(view: &View, peer: &Peer, node: &Node, v4: bool) -> Option<NextHop> {
     let hop = node.hop(v4)?;
     let has_endpoints = primary_address(&view.config.local_peer, v4).is_some()
@@ -79,7 +81,7 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let interfaces = vip_interfaces(view);
     let mut alternate_paths = AlternatePaths::new();
     for peer in config.probed_peers() {
-        let is_blocked = [true, false]
+        let are_other_links_blocked = [true, false]
             .into_iter()
             .any(|v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked);
         let Some((peer, addresses)) = config.link_addresses.get_key_value(&peer.id) else {
@@ -88,13 +90,15 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
         let Some(node) = nodes.get(peer) else { continue };
 
         for (name, interface) in &interfaces {
+            // The default path already uses this link.
             if node.hop(true).is_some_and(|usual| usual.interface == interface.index) {
                 continue;
             }
 
             let mut hops = addresses.iter().filter_map(|address| link(view, *address));
             let (hop4, hop6) = match hops.find(|hop| hop.interface == interface.index) {
-                Some(hop) if !is_blocked => (Some(hop.clone()), Some(hop)),
+                Some(hop) if !are_other_links_blocked => (Some(hop.clone()), Some(hop)),
+                // The peer is not on this link.
                 None if !has_subnet_of(interface, addresses) => continue,
                 // Open connections are found through this entry, so it outlasts a failure of the link.
                 _ => (node.hop4.clone(), node.hop6.clone()),

@@ -60,6 +60,7 @@ pub(super) fn replan(
     Announcements { link, link_interval: view.config.announce_interval, routing }
 }
 
+/// The announcements of an owned VIP, one for each of its links that is up.
 fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<Announcement> {
     let is_on_link =
         view.config.vips.get(vip).is_some_and(|record| record.announce == Announce::Link);

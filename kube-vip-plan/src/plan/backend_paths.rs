@@ -136,6 +136,7 @@ impl<'a> Topology<'a> {
         Arc::new(paths.collect())
     }
 
+    /// The path to a host's Pods: through its data plane if that is usable, or else by NAT if the port allows it.
     fn path_to_node(&self, host: &Peer, balancer: &LoadBalancer, vip: IpAddr) -> ForwardingPath {
         if host.id == self.view.config.local_peer.id {
             return ForwardingPath::Here;
@@ -185,7 +186,7 @@ impl<'a> Topology<'a> {
         Backend::new(peer.map(|peer| Symbol::from(&peer.id)), backend.weight, path)
     }
 
-    /// Returns `None` if the address is not this host's.
+    /// The path to a backend at one of this host's addresses; `None` for any other address.
     fn path_to_own_address(&self, address: IpAddr) -> Option<ForwardingPath> {
         let is_configured = self.view.config.local_peer.addresses.contains(&address);
         let is_assigned = self.view.is_assigned(address);
@@ -202,6 +203,7 @@ impl<'a> Topology<'a> {
     /// The peer with this id or this address.
     fn find_peer(&self, id: Option<&str>, address: IpAddr) -> Option<&'a Peer> {
         let config = &self.view.config;
+        // A Pod's address is no host's, so only the id can match.
         if let Some(id) = id
             && !self.hosts.contains(&address)
         {
@@ -247,6 +249,7 @@ impl<'a> Topology<'a> {
         }
     }
 
+    /// The path to a backend on a peer, as far as the forwarding method and the peer's state allow one.
     fn path_via_peer(
         &self,
         balancer: &LoadBalancer,

@@ -110,6 +110,7 @@ fn changed_services<'a>(
 /// on an interface where the last plan did not put it.
 pub fn has_foreign_addresses(last: &PreviousPlan<'_>, view: &View) -> bool {
     let changed_vips = last.view.config.vips.differences(&view.config.vips);
+    // With too many changes to examine, relisting is the safe answer.
     let Some(changed_vips) = collect_bounded(changed_vips) else { return true };
     if !has_same_links(last.view, view) {
         return true;
@@ -217,7 +218,7 @@ struct AddressDiff {
 }
 
 impl AddressDiff {
-    /// Returns `None` if there are too many changes.
+    /// Compares two address lists in the kernel's order; `None` if there are too many changes.
     fn between(mut old: &[IpNet], mut new: &[IpNet]) -> Option<Self> {
         // Skip the common suffix.
         while !old.is_empty() && old.last() == new.last() {

@@ -35,7 +35,7 @@ pub fn check_results(
             Some(_) | None => CheckResult::Unsure,
         };
 
-        // Checks that differ only in timers or CA share a key; merge their results.
+        // Checks that differ only in timers or CA share a key, which gets the worst of their results.
         let known = results.entry(check.question()).or_insert(result);
         *known = result.max(*known);
     }
@@ -79,6 +79,7 @@ pub fn is_left_to_host(balancer: &LoadBalancer, health: &BTreeMap<Check, Health>
     falls_back_to_host(balancer, |check| health.get(check).is_some_and(Health::is_unreachable))
 }
 
+/// Whether the balancer has [`AllDown::Local`], and its health check finds all backends unreachable.
 fn falls_back_to_host(balancer: &LoadBalancer, is_unreachable: impl Fn(&Check) -> bool) -> bool {
     if balancer.all_down != AllDown::Local {
         return false;

@@ -56,6 +56,7 @@ pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
     desired
 }
 
+/// Plans the data plane's paths, frontends and settings. `address_count` is the number of addresses to assign.
 fn plan_dataplane(
     view: &View,
     vips: Vips,
@@ -142,9 +143,11 @@ pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> boo
     true
 }
 
+/// Replaces the frontends of the `changed` ports. Returns false, changing nothing, if a full plan is needed.
 fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
     let dataplane = &desired.dataplane;
     if frontends::by_nftables(view) {
+        // With nftables, only ports with Pods on offline nodes have frontends. Other ports need no update.
         let offline = frontends::OfflineNodes::of(view);
         return changed.iter().all(|(port, balancer)| {
             let (vip, ..) = *port;

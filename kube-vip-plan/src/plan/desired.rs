@@ -382,6 +382,7 @@ impl Frontend {
             let Some(path) = paths.get(node) else { continue };
 
             let address = SocketAddr::new(pod.address, pod.port);
+            // The service proxy gets all new connections of a delegated port.
             let weight = if self.delegated.is_some() { 0 } else { pod.weight };
             backends.push((address, Backend::new(pod.node, weight, path.clone())));
         }
@@ -428,10 +429,10 @@ impl Backend {
     /// Whether to exclude the backend. The cluster's verdict decides, so that tables match. For NAT backends, which
     /// only the VIP's owner reaches, the owner's own check also counts. So does any host's for a new backend,
     /// on which the cluster may not have voted yet.
-    pub(super) fn is_down(&self, owned: bool) -> bool {
+    pub(super) fn is_down(&self, owns_vip: bool) -> bool {
         let fails_locally = self.health.as_ref().is_some_and(|health| !health.up);
         let is_new = self.health.as_ref().is_some_and(|health| !health.sure);
-        let is_own_nat = owned && matches!(self.way, ForwardingPath::Nat(_));
+        let is_own_nat = owns_vip && matches!(self.way, ForwardingPath::Nat(_));
 
         match self.agreed {
             Some(true) => fails_locally && (is_new || is_own_nat),

@@ -59,6 +59,7 @@ pub fn choose_hooks<'a>(
 
     let mut planned = BTreeMap::new();
     for &(name, link) in &uplinks {
+        // One uplink's obstacle moves all of them to TC.
         let reason = match obstacles.get(name) {
             Some(obstacle) => Some(obstacle.reason.clone()),
             None => obstacles.keys().next().map(|other| shares_tc_with(other)),
@@ -91,6 +92,7 @@ fn upper_uplink<'a>(
     Some(name)
 }
 
+/// Why an uplink cannot use XDP in this mode. `upper` names an uplink that is stacked on it.
 fn uplink_obstacle(
     mode: XdpMode,
     link: &Link,
@@ -101,7 +103,7 @@ fn uplink_obstacle(
         return None;
     }
 
-    // net/core/dev.c, `dev_xdp_attach`.
+    // The kernel refuses XDP on both a device and one above it (net/core/dev.c, `dev_xdp_attach`).
     if let Some(upper) = upper {
         return Some(format!("uplink {upper} is stacked on it, and XDP cannot serve both").into());
     }
@@ -109,6 +111,7 @@ fn uplink_obstacle(
         return Some("XDP needs an Ethernet header".to_owned().into());
     }
 
+    // An explicit mode overrules the remaining obstacles.
     if mode != XdpMode::Auto {
         return None;
     }
@@ -132,6 +135,7 @@ fn xdp_manager(links: &Links) -> Option<Obstacle> {
     None
 }
 
+/// Why native XDP is not tried on this kind of device. A physical device has an empty kind.
 fn device_obstacle(link: &Link, links: &Links) -> Option<Obstacle> {
     match link.kind.as_str() {
         "" => driver_obstacle(&link.driver),
@@ -147,6 +151,7 @@ fn device_obstacle(link: &Link, links: &Links) -> Option<Obstacle> {
     }
 }
 
+/// Why native XDP is not tried with a driver; `None` for those that are known to be safe.
 fn driver_obstacle(driver: &str) -> Option<Obstacle> {
     if NATIVE_DRIVERS.contains(&driver) {
         return None;

@@ -34,6 +34,8 @@ impl fmt::Display for MoveCost {
     }
 }
 
+/// Finds, for each Lease, one example of the connections that moving it would end.
+///
 /// `local` lists the balanced ports that have connections through the service proxy all the same.
 pub fn move_costs(
     view: &View,

@@ -47,6 +47,7 @@ fn lower_limit(left: u16, right: u16) -> u16 {
     }
 }
 
+/// The limits that `mssClamp` asks for. A fixed value is for IPv4, and is lowered by IPv6's longer header.
 fn plan(
     clamp: MssClamp,
     nodes: &BTreeMap<String, Node>,

@@ -71,7 +71,7 @@ pub(super) fn forwarding_path(
     }
 }
 
-/// See [`DataPlane::hop_sources`](super::DataPlane::hop_sources).
+/// This host's source addresses for NAT, by next hop; see [`DataPlane::hop_sources`](super::DataPlane::hop_sources).
 pub(super) fn sources(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
     let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
     let balancers = view.config.load_balancers.iter().filter(|balancer| is_from_node(balancer));
@@ -98,7 +98,7 @@ fn source(view: &View, hop: &NextHop, backend: IpAddr) -> Option<IpAddr> {
     source_on(view, view.link_by_index(hop.interface)?, backend)
 }
 
-/// The link's address, unless `localPeer`'s is as close to the next hop.
+/// The address on `link` from which NAT reaches a backend; `None` if `localPeer`'s primary address is used.
 fn source_on(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
     let config = &view.config;
     if config.routing.is_some() {
@@ -114,7 +114,7 @@ fn source_on(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
         own.is_ipv4() == backend.is_ipv4() && !is_link_local(own) && !config.vips.contains(&own)
     });
 
-    // Prefer the next hop's subnet, and then the primary address.
+    // Prefer the next hop's subnet, and then the primary address: `false` sorts first.
     let primary = primary_address(&config.local_peer, backend.is_ipv4());
     let best = candidates.min_by_key(|net| (!net.contains(&next), Some(net.addr()) != primary))?;
     if Some(best.addr()) == primary {
@@ -184,6 +184,7 @@ fn hop_to_pods(view: &View, peer: &Peer, v4: bool) -> Result<NextHop, String> {
     }
 }
 
+/// The NAT next hop to an address, or why there is none.
 fn hop(view: &View, address: IpAddr) -> Result<NextHop, String> {
     match view.hops.get(&address) {
         Some(Hop::Neighbour { mac, interface } | Hop::Routed { mac: Some(mac), interface, .. }) => {

@@ -72,8 +72,9 @@ fn local_addresses(view: &View) -> Vec<IpAddr> {
 
     for subnet in view.uplinks().flat_map(|link| &link.addresses) {
         let address = subnet.addr();
-        let is_further = !addresses.contains(&address) && !config.vips.contains(&address);
-        if is_further
+        let is_new_host_address = !addresses.contains(&address) && !config.vips.contains(&address);
+        // The address is of use only in a configured IP family, and in a subnet that a peer is in too.
+        if is_new_host_address
             && primary_address(&config.local_peer, address.is_ipv4()).is_some()
             && config.link_addresses.values().flatten().any(|peer| subnet.contains(peer))
         {
@@ -125,6 +126,7 @@ pub(super) fn link(view: &View, address: IpAddr) -> Option<NextHop> {
     Some(NextHop { mac, interface, through: HopKind::Link, mtu: full, full })
 }
 
+/// A tunnel to a peer behind a router, if that router is resolved and on an uplink.
 fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
     // The tunnel endpoints are both hosts' first addresses of the family.
     primary_address(&view.config.local_peer, v4)?;
@@ -146,8 +148,8 @@ fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
 
 /// A tunnel over the link, where the network drops frames with a client's source address.
 ///
-/// A host that may have rebooted gets one too, which only a data plane opens. Segments of other hosts' connections pass
-/// it for their second chance, and its service proxy would reset them.
+/// A host that may have rebooted gets one too, because only a data plane decapsulates. Segments of unknown connections
+/// are offered to that host, and its service proxy would reset them if they arrived unencapsulated.
 fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option<NextHop> {
     // Both hosts need an address of the family.
     primary_address(&view.config.local_peer, v4)?;
@@ -241,7 +243,8 @@ pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
         }
     }
 
-    // No Service may take the default router's MAC address. Nothing is sent to this address (RFC 5737).
+    // Resolving a documentation address (RFC 5737) finds the default router's MAC address, which no Service may take.
+    // Nothing is sent to that address.
     if !config.network.dhcp.is_empty() {
         addresses.insert(IpAddr::from([203, 0, 113, 1]));
     }

@@ -24,6 +24,7 @@ pub struct OpenFlows {
 }
 
 impl OpenFlows {
+    /// Finds the hosts and ports whose open flows need special treatment when `dataplane` replaces `previous`.
     pub fn plan(view: &View, previous: &DataPlane, dataplane: &DataPlane) -> Self {
         let last_owned = view.config.features.data.get().cloned().unwrap_or_default();
         let mut flows = Self { last_owned, ahead: view.peers_ahead().clone(), ..Self::default() };

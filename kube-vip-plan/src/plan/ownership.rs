@@ -112,7 +112,7 @@ pub fn is_unassigned(view: &View, vip: &IpAddr) -> bool {
     }
     let Some(record) = view.config.vips.get(vip) else { return false };
 
-    // Conntrack is flushed when the address is added.
+    // A `flushed` VIP needs its address, because conntrack is flushed when that is added.
     let needs_address =
         record.is_routed() || record.egress || record.flushed || record.macvlan.is_some();
     if !record.of_service || needs_address {

@@ -33,6 +33,7 @@ impl Pace {
         if peers <= PER_INTERVAL { Self::default() } else { Self { peers, is_entry, owners } }
     }
 
+    /// The pace for this host's number of peers, its own role, and the current owners of VIPs.
     pub fn of(view: &View) -> Self {
         let peers = watched_peers(view).count();
         if peers <= PER_INTERVAL {

@@ -60,6 +60,7 @@ impl Blockage {
     }
 }
 
+/// Why the probes rule out forwarding to a peer, even through a tunnel; `None` if they do not.
 pub(super) fn blockage(probes: &Probes, peer: &Peer, v4: bool) -> Option<Blockage> {
     let paths = of(probes, peer, v4);
     if paths.report.is_some_and(|report| report.replies_blocked) {
@@ -133,6 +134,7 @@ pub(super) fn targets(view: &View, desired: &DataPlane) -> BTreeMap<IpAddr, Path
     targets
 }
 
+/// The next hops and VIPs with which the paths to one peer are probed; `None` without a next hop on an uplink.
 fn target(
     view: &View,
     desired: &DataPlane,
@@ -198,6 +200,8 @@ fn uses_peers(balancer: &LoadBalancer) -> bool {
     matches!(balancer.forwarding, Forwarding::Auto | Forwarding::DirectRoute | Forwarding::Tunnel)
 }
 
+/// Samples configured VIPs to probe from.
+///
 /// Only VIPs that a local backend replies from: some fabrics learn an address's location from any packet.
 fn configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSet<IpAddr> {
     let config = &view.config;

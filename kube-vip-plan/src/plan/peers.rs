@@ -22,7 +22,7 @@ pub(super) enum Obstacle {
     Blocked(paths::Blockage),
 }
 
-/// A host with probes still pending counts as usable.
+/// Why a peer's probe results make it unusable. A host with probes still pending counts as usable.
 pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<Obstacle> {
     // Use the other family's result if this family is not probed.
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
@@ -64,7 +64,7 @@ fn unusable_reason(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Optio
     Some(reason)
 }
 
-/// Like [`unusable_reason`], for any host.
+/// Why packets cannot be forwarded to a host, which may have no agent or an untested one; `None` if they can.
 pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Option<String> {
     if view.untested_peers().contains(&peer.id) {
         return Some(format!("the path to the new agent of {} is being tested", peer.id));
@@ -87,7 +87,7 @@ fn outlasts_agents(view: &View, balancer: &LoadBalancer) -> bool {
     balancer.affinity == Affinity::ClientIp || !view.config.load_balancers.contains(balancer)
 }
 
-/// Like [`unusable`], for one load balancer.
+/// Why one load balancer cannot forward to a host. Unlike [`unusable`], it may accept a data plane without an agent.
 pub(super) fn unusable_for(
     view: &View,
     digest: u64,
@@ -95,10 +95,13 @@ pub(super) fn unusable_for(
     peer: &Peer,
     v4: bool,
 ) -> Option<String> {
-    if !view.outdated_ports().contains_key(&peer.id) || !outlasts_agents(view, balancer) {
+    let ignores_missing_agent =
+        view.outdated_ports().contains_key(&peer.id) && outlasts_agents(view, balancer);
+    if !ignores_missing_agent {
         return unusable(view, digest, peer, v4);
     }
 
+    // The peer is judged as if its agent had just been seen, so that only other obstacles count.
     let mut probes = Probes::new();
     for address in &peer.addresses {
         let Some(mut probe) = view.probes.get(address).copied() else { continue };

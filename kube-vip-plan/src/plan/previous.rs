@@ -48,6 +48,7 @@ impl<'a> PreviousPlan<'a> {
             return false;
         }
 
+        // `moved` is sorted, because changes come in key order.
         let mut backends = topology.view.ports.values().flat_map(|port| port.backends.iter());
         backends.any(|backend| moved.binary_search(&backend.address).is_ok())
     }
@@ -69,6 +70,7 @@ impl<'a> PreviousPlan<'a> {
     }
 }
 
+/// Whether the settings that backend paths depend on are unchanged.
 fn has_same_path_settings(old: &Arc<Config>, new: &Arc<Config>) -> bool {
     if Arc::ptr_eq(old, new) {
         return true;
@@ -102,6 +104,7 @@ fn has_moved_vip(old: &Config, new: &Config) -> bool {
     false
 }
 
+/// Whether the observed state that backend paths depend on is unchanged.
 fn has_same_observations(old: &View, new: &View) -> bool {
     old.hops == new.hops
         && old.cut_off == new.cut_off

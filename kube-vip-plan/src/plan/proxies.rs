@@ -76,6 +76,7 @@ fn http(view: &View, balancer: &HttpBalancer) -> Proxy {
     }
 }
 
+/// Plans a TCP proxy. Its backends have no HTTP settings, and its backups have weight 0 while they are not needed.
 fn tcp(view: &View, balancer: &LoadBalancer) -> Proxy {
     let backends = balancer.backends.iter().map(|backend| {
         let target = HttpBackend {
@@ -103,6 +104,7 @@ fn tcp(view: &View, balancer: &LoadBalancer) -> Proxy {
     proxy
 }
 
+/// Plans a proxy that excludes its unhealthy backends, unless all have failed and `all_down` keeps them.
 fn proxy(
     view: &View,
     name: &str,
@@ -117,14 +119,14 @@ fn proxy(
     }
 
     let mut usable = upstreams.iter().filter(|upstream| upstream.backend.weight > 0).peekable();
-    let all_down = all_down == AllDown::Keep && usable.peek().is_some() && usable.all(has_failed);
-    if all_down {
+    let fails_open = all_down == AllDown::Keep && usable.peek().is_some() && usable.all(has_failed);
+    if fails_open {
         for upstream in &mut upstreams {
             upstream.excluded = false;
         }
     }
 
-    Proxy { name: name.to_owned(), here: false, trust: None, all_down, upstreams }
+    Proxy { name: name.to_owned(), here: false, trust: None, all_down: fails_open, upstreams }
 }
 
 fn has_failed(upstream: &Upstream) -> bool {

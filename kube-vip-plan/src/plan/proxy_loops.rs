@@ -13,6 +13,7 @@ type Proxies = BTreeMap<SocketAddr, Proxy>;
 /// For each listener, the indices of the backends that are listeners too, with those listeners.
 type Chains = BTreeMap<SocketAddr, Vec<(usize, SocketAddr)>>;
 
+/// Excludes each backend that leads back to its own proxy, directly or through other local proxies.
 pub(super) fn exclude(view: &View, proxies: &mut Proxies) {
     let mut chains = Chains::new();
     for (address, proxy) in proxies.iter() {
@@ -23,17 +24,17 @@ pub(super) fn exclude(view: &View, proxies: &mut Proxies) {
         }
     }
 
-    let mut loops = BTreeSet::new();
+    let mut looping_backends = BTreeSet::new();
     for (address, steps) in &chains {
         for (index, next) in steps {
             if reaches(&chains, *next, *address) {
-                loops.insert((proxies[address].name.clone(), *index));
+                looping_backends.insert((proxies[address].name.clone(), *index));
             }
         }
     }
 
     // All listeners of a load balancer share its backends.
-    for (name, index) in loops {
+    for (name, index) in looping_backends {
         for proxy in proxies.values_mut().filter(|proxy| proxy.name == name) {
             if let Some(upstream) = proxy.upstreams.get_mut(index) {
                 upstream.excluded = true;
@@ -42,6 +43,7 @@ pub(super) fn exclude(view: &View, proxies: &mut Proxies) {
     }
 }
 
+/// The local proxy listener that would accept a connection to `backend`, at that address or at a wildcard.
 fn listener_at(view: &View, proxies: &Proxies, backend: SocketAddr) -> Option<SocketAddr> {
     let addresses = [backend.ip(), Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
     for listener in addresses.map(|address| SocketAddr::new(address, backend.port())) {
@@ -60,6 +62,7 @@ fn is_local(view: &View, address: IpAddr) -> bool {
     address.is_loopback() || view.is_assigned(address)
 }
 
+/// Whether a connection to the listener `from` can arrive at the listener `to`.
 fn reaches(chains: &Chains, from: SocketAddr, to: SocketAddr) -> bool {
     let mut seen = BTreeSet::new();
     let mut pending = vec![from];

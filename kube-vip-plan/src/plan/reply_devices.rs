@@ -25,20 +25,22 @@ const POD_LINKS: [&str; 2] = ["veth", "netkit"];
 /// A VPN server may have thousands of devices. The oldest ones include the host's cards.
 const MAX_ROUTABLE: usize = 64;
 
+/// Selects the devices that replies may leave through: named ones, overlays, and a limited number of routable ones.
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let rules = &view.config.reply_devices;
     let tunnel_group = LinkGroups::of(&view.config.instance).wireguard();
     // Without eBPF, conntrack translates replies on every device.
     let needs_routable = rules.by_kind && view.forwards.is_none() && uplinks::is_balancing(view);
 
+    // Side devices also get the balancer, so that clients behind them reach the VIPs.
     let has_side_devices =
         needs_routable && view.is_plain_host() && view.config.xdp_mode != XdpMode::None;
 
     let mut devices = Vec::new();
     let mut routable = Vec::new();
     for (name, link) in &view.links {
-        let is_readable = link.mac != Mac::default() || link.lacks_ethernet;
-        if !is_readable || link.group == tunnel_group || view.is_uplink(name) {
+        let has_known_framing = link.mac != Mac::default() || link.lacks_ethernet;
+        if !has_known_framing || link.group == tunnel_group || view.is_uplink(name) {
             continue;
         }
 
@@ -52,6 +54,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
         }
     }
 
+    // The lowest indices are the oldest devices, which include the host's cards.
     routable.sort_by_key(|(_, link)| link.index);
     routable.truncate(MAX_ROUTABLE);
     devices.extend(routable);
@@ -60,7 +63,9 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let mut planned = BTreeMap::new();
     for (name, link) in devices {
         let mut device = reply_device(link);
-        if has_side_devices && planned.len() < MAX_ROUTABLE && !is_port(view, link) {
+        let is_side_device =
+            has_side_devices && planned.len() < MAX_ROUTABLE && !is_port(view, link);
+        if is_side_device {
             device.xdp = XdpMode::Tc;
         }
         planned.insert(name.clone(), device);

@@ -74,6 +74,7 @@ impl Withheld {
     }
 }
 
+/// Plans the BGP and kernel routes of the VIPs that this host can serve; `None` unless routing is configured.
 pub(super) fn plan(view: &View, vips: &Vips, last: Option<&PreviousPlan<'_>>) -> Option<Routing> {
     let routing = view.config.routing.as_ref()?;
 
@@ -120,16 +121,16 @@ pub fn routes_for(
 
     let key = (router.address.clone(), router.port);
     let mut selected = Vec::new();
-    for (address, own) in all.iter() {
+    for (address, vip_attributes) in all.iter() {
         let Some(routes) = rules.get(address).and_then(|rule| rule.routes.as_ref()) else {
-            selected.push((*address, own.clone()));
+            selected.push((*address, vip_attributes.clone()));
             continue;
         };
         let Some(route) = routes.iter().find(|route| route.router == key) else { continue };
 
         // The pool's attributes come from the administrator, so they win over a tenant's.
         let pool = &route.attributes;
-        let mut merged = pool.over(own);
+        let mut merged = pool.over(vip_attributes);
         if merged.communities.len() > Community::MOST {
             merged.communities = pool.communities.iter().take(Community::MOST).copied().collect();
         }
@@ -169,6 +170,7 @@ pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> 
     None
 }
 
+/// Why this host cannot serve a VIP's route, apart from draining and convergence; `None` if it can.
 fn withhold_reason(
     view: &View,
     vips: &Vips,
@@ -203,14 +205,15 @@ fn withhold_reason(
     // Services may share an address: one that can be served here is enough.
     let mut first_reason = None;
     for (_, balancer) in ports {
+        // A port without a reason ends the search with `None`.
         let reason = missing_endpoint_reason(view, balancer, address)?;
         first_reason.get_or_insert(reason);
     }
     first_reason
 }
 
-/// Checks that a port has a usable endpoint. Terminating Pods count while they serve, so rolling updates keep a
-/// route.
+/// Why a port's endpoints do not justify a route to this host; `None` if they do. Terminating Pods count while they
+/// serve, so rolling updates keep a route.
 fn missing_endpoint_reason(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> {
     let has_endpoints = balancer.serving_endpoints().next().is_some();
     // Pods may need egress to become ready.

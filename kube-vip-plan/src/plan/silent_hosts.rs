@@ -11,7 +11,7 @@ use super::{Backend, ForwardingPath, Frontend, frontends, peers};
 use crate::config::{Affinity, Forwarding, LoadBalancer, Peer};
 use crate::view::{Silence, SilentHost, View};
 
-/// The view from which the next hops to hosts are planned.
+/// The view from which the next hops to hosts are planned: silent hosts keep their last hops, and dead ones lose them.
 pub(super) fn with_last_hops(view: &View) -> Cow<'_, View> {
     let mut result = Cow::Borrowed(view);
     for host in view.silent_hosts().values() {
@@ -48,7 +48,8 @@ pub(super) fn former_peer<'a>(
     (host.had_data_plane() && obstacle.is_none()).then_some((peer, host.silence))
 }
 
-/// Gives backends on silent hosts a path where a frontend still needs one.
+/// Gives backends on silent hosts a path where a frontend still needs one, and makes the frontend drop rather than
+/// refuse connections (`silent`) while clients should wait for such a host.
 pub(super) fn restore_paths(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -64,11 +65,11 @@ pub(super) fn restore_paths(
     }
 
     let mut backends = frontend.served_by().into_owned();
-    let has_other = backends.values().any(Backend::is_usable);
-    let is_routed = frontends::by_nftables(view);
+    let has_usable_backend = backends.values().any(Backend::is_usable);
+    let uses_nftables = frontends::by_nftables(view);
     // With session affinity, a client that is sent elsewhere loses its session.
-    let can_wait = !has_other || balancer.affinity == Affinity::ClientIp;
-    if !can_wait && !is_routed {
+    let can_wait = !has_usable_backend || balancer.affinity == Affinity::ClientIp;
+    if !can_wait && !uses_nftables {
         return;
     }
 
@@ -85,15 +86,15 @@ pub(super) fn restore_paths(
         if !is_awaited {
             // A refusal helps only a client that can go elsewhere.
             frontend.silent |=
-                !has_other && backend.weight > 0 && host.silence != Silence::Rebooted;
+                !has_usable_backend && backend.weight > 0 && host.silence != Silence::Rebooted;
             continue;
         }
 
         has_changed = true;
-        if is_routed {
+        if uses_nftables {
             // nftables ends the UDP flows of a backend without a path.
             backend.way = ForwardingPath::Kernel(view.config.local_peer.id.clone());
-            if has_other {
+            if has_usable_backend {
                 backend.weight = 0;
             }
         } else if is_direct
@@ -101,8 +102,8 @@ pub(super) fn restore_paths(
         {
             backend.way = topology.to_peer(peer, vip);
             // Datagrams of other backends' clients must not look for their session there.
-            frontend.silent |= has_other;
-        } else if !has_other {
+            frontend.silent |= has_usable_backend;
+        } else if !has_usable_backend {
             // A retransmitted SYN may find the host back.
             frontend.silent = true;
         }

@@ -25,13 +25,14 @@ pub(super) struct BlockedPeers<'a> {
 }
 
 impl<'a> BlockedPeers<'a> {
+    /// Finds the peers to which a stateful firewall rules out forwarding.
     pub(super) fn of(view: &'a View) -> Self {
         if view.stateful_paths().is_empty() || view.forwards.is_some() {
             return Self::default();
         }
 
         let mut peers = BTreeSet::new();
-        let mut has_free_peer = false;
+        let mut has_peer_without_firewall = false;
         for peer in view.config.probed_peers() {
             for v4 in [true, false] {
                 if firewall_host(view, peer, v4).is_some() {
@@ -43,9 +44,10 @@ impl<'a> BlockedPeers<'a> {
                 .addresses
                 .iter()
                 .any(|address| matches!(view.probes.get(address), Some(Probe::Answered(_))));
-            has_free_peer |= has_programs && !sides(view, peer, true).at_peer;
+            let prefers_v4 = true;
+            has_peer_without_firewall |= has_programs && !sides(view, peer, prefers_v4).at_peer;
         }
-        Self { peers, spares_services: has_free_peer && !is_entry(view) }
+        Self { peers, spares_services: has_peer_without_firewall && !is_entry(view) }
     }
 
     pub(super) fn contains(&self, peer: &str, v4: bool) -> bool {
@@ -107,6 +109,7 @@ pub(super) fn firewall_host<'a>(view: &'a View, peer: &'a Peer, v4: bool) -> Opt
         return Some(&view.config.local_peer.id);
     }
 
+    // The peer's firewall matters only with a tunnel, which hides the client's packets from it.
     let is_direct = peer.addresses.iter().any(|address| link(view, *address).is_some())
         && paths::of(&view.probes, peer, v4).direct != PathState::Blocked;
     (sides.at_peer && !is_direct).then_some(&peer.id)

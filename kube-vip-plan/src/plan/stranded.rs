@@ -11,7 +11,8 @@ use super::{DataPlane, nat, paths, stateful};
 use crate::config::{Forwarding, LoadBalancer, ServicePorts, TransportAddr};
 use crate::view::View;
 
-/// Those whose address this host owns. Passing causes, such as an absent agent, do not count.
+/// The Services with policy Local whose address this host owns, but whose Pods it cannot reach. Temporary causes, such
+/// as an absent agent, do not count.
 pub fn stranded_services(view: &View, dataplane: &DataPlane) -> BTreeSet<Name> {
     let Some(obstacles) = Obstacles::of(view) else { return BTreeSet::new() };
 
@@ -33,7 +34,7 @@ pub fn ports_for_election(view: &View) -> ServicePorts {
     let Some(obstacles) = Obstacles::of(view) else { return ports };
 
     for (port, balancer) in view.ports.iter() {
-        if obstacles.confine(port, balancer) {
+        if obstacles.require_local_pod(port, balancer) {
             let proxied =
                 LoadBalancer { forwarding: Forwarding::Bypass, ..LoadBalancer::clone(balancer) };
             ports.insert(*port, Arc::new(proxied));
@@ -66,7 +67,7 @@ impl<'a> Obstacles<'a> {
     }
 
     /// Whether the port has policy Local, and some owner could not forward it.
-    fn confine(&self, port: &TransportAddr, balancer: &LoadBalancer) -> bool {
+    fn require_local_pod(&self, port: &TransportAddr, balancer: &LoadBalancer) -> bool {
         if !nat::preserves_client_ip(balancer) || balancer.forwarding != Forwarding::Auto {
             return false;
         }
@@ -85,7 +86,7 @@ impl<'a> Obstacles<'a> {
     ) -> bool {
         let (vip, ..) = port;
         let has_pods = balancer.serving_endpoints().next().is_some();
-        if !has_pods || !self.confine(port, balancer) || !is_owned(&dataplane.vips, vip) {
+        if !has_pods || !self.require_local_pod(port, balancer) || !is_owned(&dataplane.vips, vip) {
             return false;
         }
 

@@ -13,6 +13,7 @@ const MAX_BRIDGE_PORTS: usize = 128;
 
 pub const NOT_BALANCING: &str = "this host balances nothing, so XDP would gain nothing";
 
+/// Plans each uplink's hook, and the VIPs and bridge ports that its programs must know.
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let config = &view.config;
     let names = config.interfaces().chain(wireguard::uplinks(view));
@@ -53,8 +54,9 @@ fn add_macvlan_vips(view: &View, uplinks: &mut BTreeMap<String, Uplink>) {
     let config = &view.config;
     for (name, uplink) in uplinks {
         let link = &view.links[name];
-        if link.kind != "macvlan" || !link.parent.is_some_and(|index| is_uplink_index(view, index))
-        {
+        let is_macvlan_on_uplink =
+            link.kind == "macvlan" && link.parent.is_some_and(|index| is_uplink_index(view, index));
+        if !is_macvlan_on_uplink {
             continue;
         }
 
@@ -67,6 +69,8 @@ pub(super) fn is_balancing(view: &View) -> bool {
     !view.ports.is_empty() || !view.config.load_balancers.is_empty()
 }
 
+/// Lists the ports of each uplink that is a bridge with TC.
+///
 /// The balancer is on the bridge, which has the addresses and knows each host's port. A program on its ports keeps
 /// `br_netfilter` from translating packets before they get there.
 fn add_bridge_ports(view: &View, uplinks: &mut BTreeMap<String, Uplink>) {
@@ -92,6 +96,8 @@ fn add_bridge_ports(view: &View, uplinks: &mut BTreeMap<String, Uplink>) {
     }
 }
 
+/// Lists the MAC addresses of DHCP VIPs on their uplinks, and moves all uplinks to TC if any Service asks for one.
+///
 /// Only TC handles virtual MACs. All nodes use it from the first request, so no failover changes the hook.
 fn add_virtual_macs(config: &Config, uplinks: &mut BTreeMap<String, Uplink>) {
     let mut clients =

@@ -9,6 +9,7 @@ use super::{Grant, Vip, nodes, routes};
 use crate::config::{Election, Owner, Protocol, TransportAddr, is_link_local};
 use crate::view::{Link, View, VipRole};
 
+/// Plans all VIPs, and the hosts' own addresses if a load balancer is bound to those.
 pub(super) fn plan(view: &View) -> Vips {
     let config = &view.config;
     let own_id = Symbol::from(&config.local_peer.id);
@@ -26,6 +27,7 @@ pub(super) fn plan(view: &View) -> Vips {
         }
     }
 
+    // Sorting lets each of thousands of VIPs find its interfaces by binary search.
     let mut assigned: Vec<_> = own_addresses(view).collect();
     assigned.sort_unstable();
     for address in config.vips.addresses() {
@@ -49,7 +51,7 @@ pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
     Some(plan_vip(view, own_id, address, interfaces))
 }
 
-/// `interfaces` yields the indices of the interfaces that have the address.
+/// Plans a VIP's owner, and whether it is assigned here. `interfaces` yields the indices of those that have the address.
 fn plan_vip(
     view: &View,
     own_id: Symbol,

@@ -200,6 +200,7 @@ impl Check {
         self.how.options.as_ref().is_some_and(|options| options.is_http_1_0)
     }
 
+    /// Describes what is probed and which responses pass, as a URL with qualifiers.
     fn target(&self) -> String {
         let address = self.address();
         match &self.how.probe {

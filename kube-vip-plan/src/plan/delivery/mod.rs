@@ -62,8 +62,9 @@ pub struct DeliveryPolicy {
 }
 
 impl DeliveryPolicy {
+    /// Collects the settings and firewall rules that decide this host's deliveries.
     pub fn of(view: &View) -> Self {
-        // On a device without Ethernet, the packets' priority has another use.
+        // Packets for netfilter are labelled by their priority, which has another use on a device without Ethernet.
         let mut uplinks = view.config.interfaces().filter_map(|name| view.links.get(name));
         let can_label = view.config.wireguard.is_none() && uplinks.all(|link| !link.lacks_ethernet);
         if view.forwards.is_some() || !can_label {
@@ -144,6 +145,7 @@ impl DeliveryPolicy {
         self.firewall.rules.iter().any(|rule| rule.has_family_of(*vip) && rule.closes_forwarding())
     }
 
+    /// Chooses the delivery that keeps the host's firewall rules effective. The default is the fast path.
     fn choose_by_firewall(&self, port: &TransportAddr, frontend: &Frontend) -> Delivery {
         // Without kube-proxy, no rule can have been written for the VIP of a Service.
         let is_service = service_name(frontend).is_some();
@@ -160,10 +162,11 @@ impl DeliveryPolicy {
         rules::choose(&self.firewall.rules, &self.routes(port, frontend), is_service)
     }
 
-    /// One for each local backend. Without any, another backend shows what would happen to them.
+    /// The frontend's translations, one for each local backend. Without any, a remote backend stands in for them.
     fn routes(&self, port: &TransportAddr, frontend: &Frontend) -> Vec<Route> {
         let (vip, number, protocol) = *port;
         let mut backends = frontend.served_by().into_owned();
+        // A backend at the frontend's own address stands for the service proxy.
         backends.remove(&(vip, number).into());
 
         let local = backends.iter().filter(|(_, backend)| backend.way == ForwardingPath::Here);

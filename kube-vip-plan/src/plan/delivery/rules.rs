@@ -17,37 +17,40 @@ pub(super) struct Route {
 
 type Test = fn(&Route, &Rule) -> bool;
 
+/// Chooses the delivery under which `rules` keep their effect on `routes`, and names the deciding chain.
 pub(super) fn choose(rules: &[Rule], routes: &[Route], is_service: bool) -> Delivery {
-    let find = |test: Test, effect: &str| {
+    // Describes the first rule that passes `test` for any route.
+    let find_reason = |test: Test, effect: &str| {
         let rule = rules.iter().find(|rule| {
             routes.iter().any(|route| rule.has_family_of(route.frontend.0) && test(route, rule))
         })?;
         Some(format!("chain `{}` {effect}", rule.chain))
     };
 
-    let for_frontend = find(Route::is_named_by, "has a rule for the frontend's address or port");
-    let for_nat = find(Route::depends_on_nat, "admits translated connections");
-    let for_backend = find(Route::is_guarded_by, "restricts the backend's own address");
-    let closed = find(Route::is_closed_by, "forwards only what kube-proxy has marked");
-    let is_forwarding_closed = closed.is_some() && for_backend.is_none();
+    let frontend_rule =
+        find_reason(Route::is_named_by, "has a rule for the frontend's address or port");
+    let nat_rule = find_reason(Route::depends_on_nat, "admits translated connections");
+    let backend_rule = find_reason(Route::is_guarded_by, "restricts the backend's own address");
+    let closing_rule = find_reason(Route::is_closed_by, "forwards only what kube-proxy has marked");
+    let is_forwarding_closed = closing_rule.is_some() && backend_rule.is_none();
 
-    if let Some(reason) = find(Route::is_untracked_by, "exempts the port from conntrack") {
+    if let Some(reason) = find_reason(Route::is_untracked_by, "exempts the port from conntrack") {
         return Delivery::fast(reason);
     }
 
     // Go kube-vip does not translate the control plane's VIP, so such a rule has never admitted its clients.
-    if !is_service && let Some(reason) = for_nat {
+    if !is_service && let Some(reason) = nat_rule {
         return Delivery::fast(reason);
     }
 
-    if for_frontend.is_none()
-        && let Some(reason) = for_backend
+    if frontend_rule.is_none()
+        && let Some(reason) = backend_rule
     {
         return Delivery::fast(reason);
     }
 
-    let unclear = || find(Route::may_differ_for, "tests the destination before NAT");
-    match for_frontend.or(for_nat).or(closed).or_else(unclear) {
+    let unclear_rule = || find_reason(Route::may_differ_for, "tests the destination before NAT");
+    match frontend_rule.or(nat_rule).or(closing_rule).or_else(unclear_rule) {
         Some(reason) => Delivery { is_forwarding_closed, ..Delivery::through_netfilter(reason) },
         None => Delivery::default(),
     }
@@ -64,6 +67,8 @@ impl Route {
         rule.sees_vip() && rule.matches(&self.frontend) && !rule.matches(&self.backend)
     }
 
+    /// Whether a rule that sees the VIP may treat it differently from the backend's address.
+    ///
     /// A rule for "any local address" covers a backend on the host, but a VIP only on its owner.
     fn may_differ_for(&self, rule: &Rule) -> bool {
         let covers_backend = self.ends_at_host && rule.selector.may_mean_host;
@@ -103,7 +108,8 @@ impl Route {
             return is_specific && selector.names_address() && !rule.matches(&self.frontend);
         }
 
-        // Behind a shortcut, only the backend's address shows that a rule is meant for these connections.
+        // Translated connections skip the rules behind a shortcut. Only the backend's address shows that such a rule is
+        // meant for them.
         let restricts_port = selector.names_port()
             && (selector.sources != Sources::All || selector.action == Action::Deny);
         rule.position.shortcut.is_some()

@@ -22,6 +22,7 @@ pub fn apply(view: &mut View, started: Instant, now: Instant) -> Option<Instant>
     for (index, balancer) in config.load_balancers.iter().enumerate() {
         let Some(duration) = config.options_of(&balancer.name).slow_start else { continue };
 
+        // Each backend's current step; `None` leaves it its full share.
         let mut steps = vec![None; balancer.backends.len()];
         for (backend, step) in balancer.backends.iter().zip(&mut steps) {
             let Some(check) = checks::of(&config, balancer, backend) else { continue };

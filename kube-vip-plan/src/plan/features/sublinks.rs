@@ -46,6 +46,7 @@ impl Feature for Planner {
     }
 }
 
+/// Plans the VLAN links, the DHCP clients of this host with their macvlans, and the links to delete.
 fn plan(view: &View, plan: &mut NetworkPlan) {
     let network = &view.config.network;
     for (name, vlan) in &network.vlans {
@@ -57,10 +58,12 @@ fn plan(view: &View, plan: &mut NetworkPlan) {
     for (key, client) in network.dhcp.iter().filter(|(_, client)| client.is_admitted) {
         if let Some(link) = leftover(view, client) {
             plan.stale_links.push(link.index);
-        } else if is_responsible(view, client)
-            && let Some(attachment) = attach(view, client, &mut plan.links).transpose()
-        {
-            plan.dhcp.insert(key.clone(), attachment);
+        } else if is_responsible(view, client) {
+            let attached = attach(view, client, &mut plan.links);
+            // A client whose links are not up yet gets no entry; one that cannot run gets its error.
+            if let Some(attachment) = attached.transpose() {
+                plan.dhcp.insert(key.clone(), attachment);
+            }
         }
     }
     if !plan.dhcp.is_empty() {
@@ -96,7 +99,7 @@ fn add_stale_links(view: &View, plan: &mut NetworkPlan) {
     }
 }
 
-/// `None` if the parent is missing, or the link is not this agent's.
+/// Plans a VLAN link; `None` if the parent is missing, or the link is not this agent's.
 fn vlan_link(view: &View, name: &str, vlan: &Vlan) -> Option<Sublink> {
     let parent = find(view, &vlan.parent)?.index;
     let found = view.links.get(name);
@@ -119,6 +122,8 @@ fn overlaps_node_network(view: &View, subnet: &IpNet) -> bool {
     networks.any(|network| network.contains(subnet) || subnet.contains(&network))
 }
 
+/// Whether this host runs a DHCP client: as the owner of its address, or else as the holder of its Lease while no other
+/// host owns the address.
 fn is_responsible(view: &View, client: &DhcpClient) -> bool {
     match client.address.and_then(|address| view.standings.get(&address)) {
         Some(VipRole::Owner { .. }) => true,
@@ -131,7 +136,7 @@ fn is_responsible(view: &View, client: &DhcpClient) -> bool {
     }
 }
 
-/// Plans a client's macvlan. `None` until its links are up.
+/// Finds where a client sends its frames, and adds its macvlan, if any, to `links`. `None` until its links are up.
 fn attach(
     view: &View,
     client: &DhcpClient,
@@ -140,6 +145,7 @@ fn attach(
     let name = client.interface.as_ref().unwrap_or(&view.config.interface);
     let parent = match find(view, name).filter(|link| link.mac != Mac::default()) {
         Some(parent) => parent,
+        // The parent is a planned link that does not exist yet.
         None if links.contains_key(name) => return Ok(None),
         None => {
             return Err(format!(
@@ -155,6 +161,7 @@ fn attach(
     }
 }
 
+/// Adds a macvlan on `parent` to `links`. `None` until it is up, or while an outdated link is in its way.
 fn attach_macvlan(
     view: &View,
     macvlan: &Arc<Macvlan>,
@@ -226,6 +233,7 @@ fn is_foreign(view: &View, mac: Mac) -> bool {
 fn leftover<'a>(view: &'a View, client: &DhcpClient) -> Option<&'a Link> {
     let Macvlan { name, mac, .. } = client.macvlan.as_deref()?;
     let link = view.links.get(name)?;
+    // Go kube-vip's links are in the default group, 0.
     if link.kind != "macvlan" || link.group != 0 || link.mac != Mac(*mac) || view.is_uplink(name) {
         return None;
     }

@@ -99,7 +99,7 @@ impl Feature for Planner {
         Arc::make_mut(&mut config.features).data.set(forwards);
     }
 
-    /// Go kube-vip writes no annotation for the gateway's address.
+    /// Finds the gateway's address in the Service's status. Go kube-vip writes no annotation for it.
     fn external_address(&self, service: &Service) -> Option<IpAddr> {
         let annotation = service.annotations.get(EXTERNAL_ADDRESS);
         let annotated = annotation.and_then(|text| text.parse::<IpAddr>().ok());
@@ -129,6 +129,7 @@ impl Feature for Planner {
             ports.retain(|port| mapped.contains(port));
         }
 
+        // The address in the status stands until the gateway has been asked.
         let address = *view.external_addresses.get(&service.name).unwrap_or(&upnp.published);
         extras.external = match address {
             Some(address) if !ports.is_empty() => Some((address, ports)),
@@ -188,6 +189,8 @@ fn lease(service: &Service) -> (Duration, Option<ServiceCondition>) {
     }
 }
 
+/// For each VIP with UPnP that this host serves, the interface index and source address of its gateway searches.
+///
 /// Searches use the node's own address if it has one there, because `enable_service_security` drops replies to a VIP.
 fn searches(view: &View, vips: &Vips) -> BTreeMap<IpAddr, (u32, IpAddr)> {
     let services =

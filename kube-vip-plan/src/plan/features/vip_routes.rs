@@ -36,6 +36,7 @@ pub fn plan(view: &View, desired: &Desired) -> (Vec<Route>, Vec<String>) {
         }
     }
 
+    // A gateway may be reachable only through one of the direct routes, so those come first.
     routes.sort_by_key(|route| route.gateway.is_some());
     (routes, errors)
 }
@@ -45,11 +46,12 @@ fn is_held(view: &View, desired: &Desired, address: IpAddr) -> bool {
     desired.addresses.contains(&HeldAddress { interface: interface.into(), address })
 }
 
+/// The routes to the VIPs' subnets that their interfaces do not have already.
 fn subnet_routes(view: &View, desired: &Desired) -> Vec<Route> {
     let configured = &view.config.features.host.subnets;
     let (mut subnets, not_held): (Vec<&IpNet>, _) =
         configured.iter().partition(|subnet| is_held(view, desired, subnet.addr()));
-    // A backend's host answers the clients directly.
+    // A backend's host answers the clients directly, so it needs the route even without the VIP.
     if !view.config.remote_peers.is_empty() && uplinks::is_balancing(view) {
         subnets.extend(not_held);
     }
@@ -82,6 +84,7 @@ fn subnet_routes(view: &View, desired: &Desired) -> Vec<Route> {
     routes
 }
 
+/// Resolves a configured route's interface. Without an interface or a gateway, it uses the VIP's link.
 fn configured_route(view: &View, route: &VipRoute) -> Result<Route, String> {
     let VipRoute { vip, destination, gateway, source, .. } = *route;
     let link = match &route.interface {

@@ -76,6 +76,7 @@ impl Feature for Planner {
     }
 }
 
+/// Plans a tunnel for each owned VIP, and the removal of this agent's other devices and of Go kube-vip's.
 fn plan(view: &View, vips: &Vips) -> WireGuardPlan {
     let mut plan = WireGuardPlan::default();
     for (address, tunnel) in tunnels(view) {
@@ -114,6 +115,7 @@ fn is_left_by_go(link: &Link, vip: &IpAddr) -> bool {
         && link.addresses.iter().all(|net| net.addr() == *vip || is_link_local(net.addr()))
 }
 
+/// Describes the tunnel of an owned VIP, with the ports and backends that its clients may reach.
 fn owned(view: &View, tunnel: &Arc<Tunnel>, epoch: u64, has_address: bool) -> OwnedTunnel {
     let config = &view.config;
     let vip = tunnel.vip.addr();

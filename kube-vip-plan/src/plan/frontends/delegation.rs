@@ -35,7 +35,8 @@ pub(super) fn apply(
         return;
     }
     let Some(reason) = missing_path_reason(topology, balancer, vip, frontend) else { return };
-    if !bypass_dead_pods(topology, balancer, frontend) {
+    let is_kept_from_proxy = bypass_dead_pods(topology, balancer, frontend);
+    if !is_kept_from_proxy {
         delegate(view, balancer, vip, frontend, reason);
     }
 }
@@ -83,6 +84,8 @@ fn unconditional_reason(
     None
 }
 
+/// Describes a forward rule of this node that a port's clients would skip without the service proxy.
+///
 /// A Pod in another node's host network is behind no forward chain there. kube-proxy passes this node's.
 fn skipped_forward_rule(
     topology: &Topology<'_>,
@@ -96,7 +99,9 @@ fn skipped_forward_rule(
     }
 
     for pod in backends_for(balancer, vip) {
-        if view.is_local_pod(pod) || !topology.hosts.contains(&pod.address) {
+        let is_in_peer_host_network =
+            !view.is_local_pod(pod) && topology.hosts.contains(&pod.address);
+        if !is_in_peer_host_network {
             continue;
         }
 
@@ -131,7 +136,8 @@ fn firewall_rule<'a>(view: &'a View, balancer: &LoadBalancer, vip: IpAddr) -> Op
     (view.has_service_proxy && can_serve).then_some(rule)
 }
 
-/// Keeps a port from a proxy that would send connections to a dead node. Returns whether that applies.
+/// Prepares a frontend to be balanced here, if the service proxy would send some of its connections to a dead node.
+/// Returns whether it did; otherwise the frontend is unchanged.
 fn bypass_dead_pods(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -150,11 +156,12 @@ fn bypass_dead_pods(
     let mut backends = frontend.served_by().into_owned();
     let mut ready = backends.values().filter(|backend| backend.weight > 0);
     let has_dead_pod = ready.clone().any(|backend| is_on_dead_node(view, backend));
-    if !has_dead_pod || !ready.clone().any(Backend::is_usable) {
+    let has_usable_pod = ready.clone().any(Backend::is_usable);
+    if !has_dead_pod || !has_usable_pod {
         return false;
     }
 
-    // NAT is the last resort; see `missing_path_reason`.
+    // NAT goes around the network plugin, so it is used only if no Pod has a direct path.
     if ready.any(has_path) {
         for backend in backends.values_mut() {
             if matches!(backend.way, ForwardingPath::Nat(_)) {
@@ -239,6 +246,7 @@ fn missing_path_reason(
     None
 }
 
+/// Explains why a backend has no direct path, preferably by the state of its node.
 fn missing_path_cause(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,

@@ -47,15 +47,16 @@ pub(super) fn plan(
 
     // Like Go kube-vip, WireGuard mode needs no service proxy.
     let is_left_to_proxy = by_nftables(view) && view.config.wireguard.is_none();
+    // While the paths are unchanged, only the affected ports are planned again.
     if !is_left_to_proxy
         && let Some(last) = reusable
         && let Some(changes) = changes
         && let Some(changed) = changes.affected_ports(&last, view)
     {
-        let mut now: Part =
+        let mut replanned: Part =
             changed.iter().filter_map(|port| planner.plan(port, view.ports.get(port)?)).collect();
-        now.extend(of_config(topology));
-        return replan(topology, &last, changed, &now);
+        replanned.extend(of_config(topology));
+        return replan(topology, &last, changed, &replanned);
     }
 
     let mut frontends = if is_left_to_proxy {
@@ -104,18 +105,18 @@ impl PortPlanner<'_, '_> {
     }
 }
 
-/// Updates the last plan's frontends: inserts those in `now`, and removes the other `changed` ones.
+/// Updates the last plan's frontends: inserts those in `replanned`, and removes the other `changed` ones.
 fn replan(
     topology: &Topology<'_>,
     last: &PreviousPlan<'_>,
     mut changed: BTreeSet<TransportAddr>,
-    now: &Part,
+    replanned: &Part,
 ) -> (Frontends, Hops) {
     let DataPlane { frontends: known, hops, .. } = &last.desired.dataplane;
     let config = &topology.view.config;
 
-    changed.extend(now.keys());
-    // Paths add and remove the frontends that the TCP proxy can serve too.
+    changed.extend(replanned.keys());
+    // A port that the TCP proxy can serve too gains and loses its frontend with the paths, so all are checked.
     if !config.features.host.balancers.is_empty() {
         changed.extend(known.keys());
     }
@@ -127,10 +128,11 @@ fn replan(
     }
 
     let mut frontends = known.clone();
+    // Hosts with Services also keep NAT next hops to nodes without an agent, so the first and last port matter.
     let mut has_same_hops = last.view.ports.is_empty() == topology.view.ports.is_empty();
     for port in &changed {
         let old = known.get(port);
-        let new = now.get(port);
+        let new = replanned.get(port);
         if old != new && old.into_iter().chain(new).any(|frontend| frontend.has_hops()) {
             has_same_hops = false;
         }
@@ -239,11 +241,13 @@ fn local_frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpA
         return frontend;
     }
 
+    // Without backends, the address is left to the TCP proxy that listens there.
     if config.options_of(&balancer.name).covers(address) {
         frontend.backends.clear();
     } else {
         frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);
-        exclude_unhealthy(&mut frontend, balancer.all_down, true);
+        let owns_address = true;
+        exclude_unhealthy(&mut frontend, balancer.all_down, owns_address);
     }
     frontend
 }
@@ -263,7 +267,7 @@ pub(super) fn by_nftables(view: &View) -> bool {
     view.forwards.is_some()
 }
 
-/// See [`DataPlane::service_proxy_ports`].
+/// The Service ports that are never balanced here; see [`DataPlane::service_proxy_ports`].
 pub(super) fn service_proxy_ports(
     view: &View,
     vips: &Vips,
@@ -281,6 +285,7 @@ pub(super) fn service_proxy_ports(
         return bypassed.map(|(port, _)| *port).collect();
     };
 
+    // The last plan's set only needs the changes.
     let mut ports = last.desired.dataplane.service_proxy_ports.clone();
     for change in last.view.ports.changes(&view.ports) {
         if change.new.is_some_and(|balancer| !is_balanced(balancer)) {
@@ -308,6 +313,7 @@ pub(super) fn of_service(
 /// A Service port with this host's own paths to its Pods.
 fn with_pods(topology: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
     let paths = topology.node_paths(balancer, vip);
+    // The compact form shares the balancer's list of Pods instead of planning each one.
     let is_compact = uses_node_paths(topology.view, balancer, vip)
         && backends_for(balancer, vip)
             .all(|backend| is_pod_on_known_node(topology, &paths, backend));
@@ -362,12 +368,12 @@ fn frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -
         Frontend { backends: backends.collect(), ..without_backends(topology, balancer, address) };
     silent_hosts::restore_paths(topology, balancer, address, &mut frontend);
 
-    let owned = if balancer.bind_to_vip {
+    let owns_address = if balancer.bind_to_vip {
         is_owned(topology.vips, &address)
     } else {
         host_addresses(view).any(|own| own == address)
     };
-    exclude_unhealthy(&mut frontend, balancer.all_down, owned);
+    exclude_unhealthy(&mut frontend, balancer.all_down, owns_address);
     disable_standby_backups(view, balancer, &mut frontend);
 
     frontend
@@ -392,6 +398,7 @@ fn plan_backend(
     planned
 }
 
+/// Sets the weight of backups to 0 while a backend of an earlier tier is available.
 fn disable_standby_backups(view: &View, balancer: &LoadBalancer, frontend: &mut Frontend) {
     let options = view.config.options_of(&balancer.name);
     let available = frontend
@@ -439,16 +446,16 @@ fn source_ranges(balancer: &LoadBalancer, address: IpAddr) -> Option<BTreeSet<Ip
 }
 
 /// Excludes unhealthy backends, unless all are down and the policy fails open.
-fn exclude_unhealthy(frontend: &mut Frontend, all_down: AllDown, owned: bool) {
+fn exclude_unhealthy(frontend: &mut Frontend, all_down: AllDown, owns_address: bool) {
     let mut usable = frontend.backends.values().filter(|backend| backend.is_usable()).peekable();
     let has_usable = usable.peek().is_some();
     let all_failed = usable.all(|backend| {
         let is_pending = backend.health.as_deref().is_some_and(Health::is_pending);
-        backend.is_down(owned) && !is_pending
+        backend.is_down(owns_address) && !is_pending
     });
     frontend.all_down = has_usable && all_failed && all_down != AllDown::Refuse;
 
     for backend in frontend.backends.values_mut() {
-        backend.excluded = backend.is_down(owned) && !frontend.all_down;
+        backend.excluded = backend.is_down(owns_address) && !frontend.all_down;
     }
 }

@@ -59,6 +59,7 @@ fn is_offline(view: &View, peer: &Peer) -> bool {
     hops.peek().is_some() && hops.all(|hop| matches!(hop, Hop::Unresolved { .. }))
 }
 
+/// Plans frontends for the ports on this host's VIPs that have Pods on an offline node, up to [`MAX_PORTS`].
 pub(super) fn plan(topology: &Topology<'_>) -> Frontends {
     let view = topology.view;
     let offline = OfflineNodes::of(view);
@@ -82,6 +83,7 @@ pub(super) fn plan(topology: &Topology<'_>) -> Frontends {
     Frontends::from_iter(frontends)
 }
 
+/// Plans a frontend that masquerades to all Pods but those on offline nodes.
 fn frontend(
     topology: &Topology<'_>,
     offline: &OfflineNodes<'_>,

@@ -51,7 +51,8 @@ pub(super) fn missing_on_peer(
     None
 }
 
-/// `None` if the node has not published its addresses.
+/// Whether a node has no address in `network`, and is not reached through `interface` either. `None` if it has not
+/// published its addresses, or has no next hop.
 fn lacks_network(
     topology: &Topology<'_>,
     name: &str,

@@ -62,7 +62,7 @@ pub struct Retained {
 }
 
 impl Retention {
-    /// Takes effect with the next [`extend`](Self::extend).
+    /// Records the Service ports that have been removed. This takes effect with the next [`extend`](Self::extend).
     pub fn observe(&mut self, service_ports: &ServicePorts, is_plain_host: bool, now: Instant) {
         for change in self.service_ports.changes(service_ports) {
             if change.new.is_none()
@@ -85,6 +85,7 @@ impl Retention {
     ) -> (Cow<'a, DataPlane>, Retained) {
         let mut plan = Cow::Borrowed(desired);
 
+        // Service ports that were deleted are called removed, and ports that a plain host has dropped are called retired.
         // Removed ports must not take the room of others.
         if maps.is_crowded || !maps.is_synced {
             self.removed_ports.clear();

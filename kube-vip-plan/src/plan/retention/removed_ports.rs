@@ -61,7 +61,7 @@ impl RemovedPorts {
 }
 
 impl RemovedPort {
-    /// Returns whether the port stays in the maps.
+    /// Moves the port from serving to draining once its deadline has passed. Returns whether it stays in the maps.
     fn advance(&mut self, port: &TransportAddr, desired: &DataPlane, now: Instant) -> bool {
         if desired.frontends.contains_key(port) {
             return false;
@@ -70,6 +70,7 @@ impl RemovedPort {
             return true;
         }
 
+        // Only TCP ports drain, and only while their address remains a VIP.
         let (address, _, Protocol::Tcp) = port else { return false };
         let Some(vip) = desired.vips.get(address) else { return false };
         if !self.is_draining {

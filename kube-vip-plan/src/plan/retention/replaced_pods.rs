@@ -25,6 +25,7 @@ struct Replaced {
 }
 
 impl ReplacedPods {
+    /// Records the replaced local Pods of each UDP Service port whose frontend has changed.
     pub(super) fn follow(
         &mut self,
         previous: &Frontends,
@@ -43,6 +44,7 @@ impl ReplacedPods {
         }
     }
 
+    /// Starts to keep a port's local Pods if all backends are now on other hosts, and one of those hosts is new.
     fn follow_port(
         &mut self,
         port: TransportAddr,
@@ -54,13 +56,15 @@ impl ReplacedPods {
         let new_hosts = hosts(new);
         let is_elsewhere = !new_hosts.is_empty() && !new_hosts.contains(local_id);
 
+        // An existing entry keeps its deadline, but loses its Pods once the port is local again or has no backends.
         if let Some(replaced) = self.ports.get_mut(&port) {
             if !is_elsewhere {
                 replaced.pods.clear();
             }
             return;
         }
-        if !is_elsewhere || new_hosts.is_subset(&hosts(old)) {
+        let has_moved_to_new_host = is_elsewhere && !new_hosts.is_subset(&hosts(old));
+        if !has_moved_to_new_host {
             return;
         }
 

@@ -58,6 +58,7 @@ impl RetiredPorts {
         }
     }
 
+    /// Puts the retired ports back into the plan, with the host addresses and NAT ports that their connections need.
     pub(super) fn add_to(&self, plan: &mut Cow<'_, DataPlane>) {
         if self.ports.is_empty() {
             return;

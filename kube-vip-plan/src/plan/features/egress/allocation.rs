@@ -33,30 +33,33 @@ pub fn allocate(
         demand.vips.keys().chain(own.active.keys()).chain(own.draining.keys()).collect();
 
     for vip in vips {
+        // This node's blocks drain, unless another node has them or they stay active.
         let taken: Blocks = others.iter().flat_map(|claim| claim.blocks(vip)).collect();
-        let mut held = &own.blocks(vip) - &taken;
+        let mut to_drain = &own.blocks(vip) - &taken;
 
         if let Some(usable) = demand.vips.get(vip) {
             let users = 1 + others.iter().filter(|claim| claim.active.contains_key(vip)).count();
-            let active = share(usable, &held, &taken, users);
-            held = &held - &active;
+            let active = share(usable, &to_drain, &taken, users);
+            to_drain = &to_drain - &active;
             // Even an empty entry makes the other nodes shrink.
             next.active.insert(*vip, active);
         }
 
+        // Blocks that have finished draining are released.
         if let Some(idle) = idle.get(vip)
             && let Some(draining) = own.draining.get(vip)
         {
-            held = &held - &(idle & draining);
+            to_drain = &to_drain - &(idle & draining);
         }
-        if !held.is_empty() {
-            next.draining.insert(*vip, held);
+        if !to_drain.is_empty() {
+            next.draining.insert(*vip, to_drain);
         }
     }
     next
 }
 
-/// The blocks that this node uses for new connections, as one of `users` nodes.
+/// The blocks that this node uses for new connections, as one of `users` nodes. `held` are its own blocks, and `taken`
+/// those of the other nodes.
 fn share(usable: &Blocks, held: &Blocks, taken: &Blocks, users: usize) -> Blocks {
     let reserve = usable.len() / RESERVE;
     let target = ((usable.len() - reserve) / users).max(1);

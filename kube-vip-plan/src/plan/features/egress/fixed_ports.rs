@@ -50,6 +50,7 @@ impl FixedPorts {
     }
 }
 
+/// Plans each egress VIP's fixed ports: those in this node's blocks, and the UDP ports of its Services.
 pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPorts> {
     let mut by_vip: BTreeMap<_, _> =
         desired.egress.relays.keys().map(|vip| (*vip, by_block(view, desired, vip))).collect();
@@ -69,6 +70,8 @@ pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPort
     by_vip
 }
 
+/// The fixed ports that follow from the claims: those in this node's blocks, and for the node with the lowest block
+/// also those in unclaimed ones.
 fn by_block(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts {
     let Some(claims) = &view.egress_ports.claims else { return FixedPorts::default() };
     let own = &view.config.local_peer.id;
@@ -111,6 +114,7 @@ fn ranges(blocks: &Blocks, open: &BTreeSet<u16>) -> Vec<(u16, u16)> {
 
     let mut ranges = Vec::new();
     for adjacent in block_starts.chunk_by(|start, next| next - start == PORTS_PER_BLOCK) {
+        // Port 0 is not a valid source port.
         let mut first = adjacent[0].max(1);
         let limit = adjacent[adjacent.len() - 1] + PORTS_PER_BLOCK;
 
@@ -125,6 +129,8 @@ fn ranges(blocks: &Blocks, open: &BTreeSet<u16>) -> Vec<(u16, u16)> {
     ranges
 }
 
+/// How replies to a Service's UDP port reach its Pod. `None` unless the port has a single backend, which listens on the
+/// same number.
 fn listed_port(view: &View, desired: &Desired, vip: IpAddr, port: u16) -> Option<ListedPort> {
     let address = (vip, port, Protocol::Udp);
     let balancer = view.ports.get(&address)?;

@@ -104,6 +104,7 @@ impl Feature for Planner {
     }
 }
 
+/// Plans the source NAT of local Pods, the relaying of replies, and the ports to claim.
 fn plan(view: &View, vips: &Vips) -> EgressPlan {
     let config = &view.config;
     let services = &config.egress.services;
@@ -134,6 +135,7 @@ fn plan(view: &View, vips: &Vips) -> EgressPlan {
 }
 
 impl EgressPlan {
+    /// Adds a rule for each VIP of each Service that selects the Pod, and records the errors.
     fn add_pod(&mut self, view: &View, vips: &Vips, pod: &EgressPod) {
         for name in &pod.services {
             let Some(service) = view.config.egress.services.get(name) else { continue };
@@ -150,6 +152,9 @@ impl EgressPlan {
         }
     }
 
+    /// Requests ports of the rule's VIP, and adds the rule to the Pod's source NAT if replies can reach this node.
+    ///
+    /// An error is a problem to report for the Service; the rule may have been added all the same.
     fn add_rule(
         &mut self,
         view: &View,
@@ -182,7 +187,8 @@ impl EgressPlan {
                 "waiting for source ports of {vip}; if this lasts, run the Pods on fewer nodes"
             ));
         }
-        if !self.nat.cluster.iter().any(|network| network.contains(address)) {
+        let is_in_cluster = self.nat.cluster.iter().any(|network| network.contains(address));
+        if !is_in_cluster {
             return Err("Pods are outside the known Pod networks, so traffic between Pods is translated too; set egress_podcidr".to_owned());
         }
         Ok(())
@@ -219,6 +225,7 @@ fn pod_networks(view: &View) -> Vec<IpNet> {
     if networks.is_empty() { vec![DEFAULT_POD_NETWORK] } else { networks }
 }
 
+/// The destinations that count as inside the cluster: Pods, VIPs, Services and nodes.
 fn cluster_networks(view: &View) -> Vec<IpNet> {
     /// With more VIPs, the eBPF programs answer for most of them.
     const MAX_VIPS: usize = 1024;

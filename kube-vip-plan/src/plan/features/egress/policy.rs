@@ -94,7 +94,8 @@ impl Policy {
 }
 
 impl Strict {
-    /// `None` until the Pods are known. An earlier agent's rules stay until then.
+    /// Plans which Pods' untranslated connections are dropped. `None` until the Pods are known; an earlier agent's
+    /// rules stay until then.
     pub fn of(view: &View, desired: &Desired) -> Option<Self> {
         let features = &view.config.features;
         let mut strict = Self::default();
@@ -111,6 +112,7 @@ impl Strict {
         }
 
         if !features.is_namespaced {
+            // An agent that sees all namespaces lists every Pod, so an unlisted address is a new Pod's.
             strict.held = IpNet::aggregate(&super::pod_networks(view));
         }
         strict.cluster.clone_from(&desired.egress.nat.cluster);

@@ -19,6 +19,7 @@ pub struct Relay {
     pub nodes: BTreeMap<IpAddr, Blocks>,
 }
 
+/// Lists the VIP's ports that are never relayed, and the blocks of each neighbouring node.
 pub(super) fn plan(view: &View, vip: &IpAddr) -> Relay {
     let config = &view.config;
 
@@ -41,6 +42,7 @@ pub(super) fn plan(view: &View, vip: &IpAddr) -> Relay {
     Relay { open_ports, nodes }
 }
 
+/// By VIP, the peers that get their replies through a tunnel, with their port blocks.
 pub(super) fn tunnels(
     view: &View,
     nodes: &BTreeMap<String, Node>,
@@ -62,6 +64,8 @@ pub(super) fn tunnels(
     by_vip
 }
 
+/// Gives the packets without ports to the first tunnelled node that has Pods of the VIP.
+///
 /// A tunnel takes no copies, so packets without ports use one only if no Pod of the VIP can be reached otherwise.
 fn add_portless(view: &View, vip: &IpAddr, tunnels: &mut [(String, Blocks)]) {
     let Some(claims) = &view.egress_ports.claims else { return };
@@ -71,6 +75,7 @@ fn add_portless(view: &View, vip: &IpAddr, tunnels: &mut [(String, Blocks)]) {
         if !claim.active.contains_key(vip) {
             continue;
         }
+        // A node with Pods that needs no tunnel gets these packets instead.
         let Some(position) = tunnels.iter().position(|(name, _)| name == node) else { return };
         positions.push(position);
     }
@@ -106,6 +111,7 @@ pub(super) fn unreachable_reason(view: &View, vips: &Vips, vip: &IpAddr) -> Opti
     None
 }
 
+/// Why `peer` cannot relay a VIP's replies to this node; `None` if it can.
 fn unreachable_reason_via(view: &View, peer: &Peer, vip: &IpAddr) -> Option<String> {
     let id = &peer.id;
     let v4 = vip.is_ipv4();

@@ -27,11 +27,12 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
     }
 
     let settings = inputs.settings;
+    // The oldest Services come first, so that the limits refuse new ones.
     let mut requests = requested.to_vec();
     requests.sort_by_key(|(_, service)| &service.created);
 
     let mut services = BTreeMap::new();
-    let mut counts = BTreeMap::<_, usize>::new();
+    let mut namespace_counts = BTreeMap::<_, usize>::new();
     for (name, service) in requests {
         let is_strict = service.annotations.is_on("egress-strict");
         let Some(served) = config.services.get(name) else { continue };
@@ -40,11 +41,12 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
         }
 
         let mut served = config::Service::clone(served);
+        // The discard port is a placeholder in a Service that exists only for egress, so sharing it is no conflict.
         if service.ports.iter().all(|port| port.port == DISCARD_PORT) {
             served.troubles.retain(|condition| condition.reason != "PortTaken");
         }
 
-        let count = counts.entry(&name.namespace).or_default();
+        let count = namespace_counts.entry(&name.namespace).or_default();
         if *count >= MAX_PER_NAMESPACE || services.len() >= MAX_SERVICES {
             served.troubles.push(limit_exceeded());
         } else if let Some(mut egress) =
@@ -76,6 +78,8 @@ fn limit_exceeded() -> ServiceCondition {
     ServiceCondition::new("TooMany", text)
 }
 
+/// Parses a Service's egress annotations, and records an error in `served`.
+///
 /// A strict Service with an invalid annotation selects everything, and translates nothing.
 fn read(
     config: &Config,
@@ -101,6 +105,7 @@ fn read(
     }
 }
 
+/// Records a Service as strict. Returns a warning if that cannot cover a Pod's first connections.
 fn make_strict(
     config: &mut Config,
     name: &Name,
@@ -118,6 +123,8 @@ fn make_strict(
     Some(ServiceCondition::new("AnnotationUnclear", text.to_owned()))
 }
 
+/// Limits the allowed networks to those that the VIPs' WireGuard tunnels carry.
+///
 /// A tunnel carries only its `allowedIPs`. A default route there often just admits clients, so it must be asked for.
 fn limit_to_tunnels(
     config: &Config,
@@ -131,6 +138,7 @@ fn limit_to_tunnels(
     let carried: Vec<IpNet> =
         tunnels.iter().flat_map(|tunnel| &tunnel.allowed_ips).copied().collect();
     if egress.allowed.is_empty() {
+        // A /1 is half of a default route.
         egress.allowed.extend(carried.iter().filter(|network| network.prefix_len() > 1));
         egress.allowed.extend(tunnels.iter().map(|tunnel| tunnel.vip.trunc()).filter(is_network));
     }
@@ -156,6 +164,7 @@ fn intersection(left: &[IpNet], right: &[IpNet]) -> Vec<IpNet> {
     IpNet::aggregate(&common)
 }
 
+/// Reads the egress annotations, and chooses at most one of `addresses` per IP family as the source.
 fn parse(
     service: &Service,
     addresses: &[IpAddr],
@@ -187,6 +196,7 @@ fn is_set(service: &Service, key: &str) -> bool {
     boolean(text).unwrap_or(!text.trim().is_empty())
 }
 
+/// Parses each entry of a list annotation with `read`. `expected` describes a valid entry in the error.
 fn parse_list<T, C: FromIterator<T>>(
     service: &Service,
     key: &str,
