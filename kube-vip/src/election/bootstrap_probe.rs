@@ -65,6 +65,7 @@ pub(super) fn for_config(config: &Config, last_claim: &LastClaim) -> BootstrapPr
     })
 }
 
+/// Returns one of the `vips` for which another host answers, with that host's MAC address.
 async fn find_owner(
     interface: &str,
     vips: Arc<[IpAddr]>,
@@ -80,6 +81,7 @@ async fn find_owner(
     Ok(answer.or_else(|| last_claim.since(start)))
 }
 
+/// Probes for the `vips` from `mac`, and returns the first reply from another MAC address. Blocks.
 fn send_probes(interface: u32, mac: Mac, vips: &[IpAddr]) -> io::Result<Option<(IpAddr, Mac)>> {
     let mut prober = Prober::open()?;
     let mut owner = None;

@@ -60,7 +60,7 @@ impl Carrier {
     }
 
     /// Returns whether to leave a Lease because one of its `interfaces` has lost its carrier. This happens once,
-    /// because the other hosts may have lost that link too.
+    /// because the other hosts may have lost that link too. `interfaces` says whether each one has a carrier.
     pub(super) fn update_handover(
         &mut self,
         interfaces: &BTreeMap<&str, bool>,
@@ -107,12 +107,14 @@ impl Carrier {
     ) -> bool {
         let was_up = std::mem::replace(&mut self.was_up, is_up);
         if is_up {
-            if self.down.take().is_some_and(|down| down.was_standby) {
+            let ended_outage = self.down.take();
+            if ended_outage.is_some_and(|down| down.was_standby) {
                 self.waits_until = Some(now + self.return_delay);
             }
             return self.waits_until.is_none_or(|time| time <= now);
         }
 
+        // Only the first check without a carrier is recorded. A link that was never up gets no grace period.
         let grace = if was_up { self.timeout() } else { Duration::ZERO };
         let was_standby = was_up && has_other_owner;
         let down = *self.down.get_or_insert(Down { since: now, grace, was_standby });
@@ -121,6 +123,7 @@ impl Carrier {
             return true;
         }
 
+        // The policy may let a host without a carrier own the VIPs that no other host has taken.
         self.policy.alone && !has_other_owner && downtime >= down.grace + NO_CARRIER_DELAY
     }
 

@@ -44,7 +44,8 @@ impl LocalServer {
         now: Instant,
     ) -> Participation {
         let known = situation.health.filter(|health| health.sure);
-        if known.is_none_or(|health| health.up) {
+        let is_presumed_up = known.is_none_or(|health| health.up);
+        if is_presumed_up {
             *self = Self { was_up: self.was_up || known.is_some(), ..Self::default() };
             return Participation::Takes;
         }
@@ -57,10 +58,11 @@ impl LocalServer {
 
         if self.was_up && situation.owns && self.released_at.is_none() {
             // An unready server still has its connections, and a stall of etcd makes all servers unready.
-            let needs_proof = !situation.is_unreachable && situation.has_better_peer.is_some();
-            let is_worse =
+            let needs_better_peer =
+                !situation.is_unreachable && situation.has_better_peer.is_some();
+            let has_lasting_better_peer =
                 self.worse_since.is_some_and(|since| since + situation.check_time <= now);
-            if needs_proof && !is_worse {
+            if needs_better_peer && !has_lasting_better_peer {
                 return Participation::Takes;
             }
             if situation.reaches_api {

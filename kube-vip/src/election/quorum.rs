@@ -237,6 +237,7 @@ impl Member {
         }
     }
 
+    /// Asks the leader, in the background, to admit the peers that `config` adds and to remove those that it drops.
     fn submit_peer_changes(&self, before: &Config, config: &Config) {
         let added = peer_difference(config, before).map(|host| AdminCommand::Admit { host });
         let removed = peer_difference(before, config).map(|host| AdminCommand::Remove { host });
@@ -505,6 +506,7 @@ struct Writer {
 
 impl node::Fence for Writer {
     fn write(&self, lease: &Lease) -> io::Result<()> {
+        // A deadline of zero revokes the lease.
         let result = match lease.until {
             Boot(0) => self.fence.withdraw(&lease.vip),
             Boot(until) => self.fence.offer(&lease.vip, Term { epoch: lease.epoch, until }),

@@ -92,6 +92,7 @@ impl SecretWatcher {
         self.exposed.borrow().clone()
     }
 
+    /// Stops polling the previous source, and polls `source` if it is a file.
     fn start_watching(&mut self, source: &SecretSource) {
         if let Some(task) = self.task.take() {
             task.abort();
@@ -116,6 +117,8 @@ impl Drop for SecretWatcher {
     }
 }
 
+/// Polls the secret file, and loads it into `keyring` once two reads in a row agree. `exposed` gets the warning about
+/// the file's permissions.
 async fn watch_file(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<String>>) {
     let mut previous = None;
     let mut logged_error = None;

@@ -26,6 +26,7 @@ pub(super) fn shard_participations<'a>(
 
     let mut parts = Vec::new();
     for (index, &(_, holder)) in leases.iter().enumerate() {
+        // If another host holds the shard and should keep it, what matters is who takes over when that host fails.
         let mut successor = targets[index];
         if let Some(holder) = holder
             && holder != host
@@ -105,6 +106,7 @@ fn target_hosts<'a>(eligible: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Op
         }
     }
 
+    // Leases move from the most to the least loaded host until the shares are even.
     while let Some((from, to)) = find_imbalance(&shares) {
         let movable = targets.iter_mut().zip(leases).filter(|(target, _)| **target == Some(from));
         if let Some((target, _)) = movable.max_by_key(|(_, (lease, _))| score(lease, to)) {

@@ -25,6 +25,7 @@ pub(super) struct Assignment {
 }
 
 impl Assignment {
+    /// Decides this host's action for each Service Lease. `holder` returns a Lease's current holder.
     pub(super) fn participations(
         &mut self,
         store: &ElectionStore,
@@ -47,6 +48,7 @@ impl Assignment {
                 continue;
             }
 
+            // A node that has the addresses already gets their new Lease, so all other nodes stay out of its way.
             let Some(incumbent) = self.incumbent(lease, locality) else { continue };
             if incumbent == host {
                 parts.insert(lease.clone(), Participation::Takes);

@@ -50,6 +50,7 @@ pub(super) struct RequiredCount {
 }
 
 impl Candidate {
+    /// Starts campaigning for the Lease in `store`, with a watchdog for the main loop and the tasks of the `guard`.
     pub(super) fn start(
         store: ElectionStore,
         writer: Writer,
@@ -76,6 +77,7 @@ impl Candidate {
         if let Some(guard) = guard {
             tasks.push(tokio::spawn(enable_vips_when_safe(Arc::clone(&writer), guard.inspector)));
             if let Some(required) = guard.required_count {
+                // The first shard's count is not known yet, which bars only a host without a group.
                 elector.set_barred(group.is_none());
                 let enforcer = enforce_shard_count(Arc::clone(&elector), required, group.is_some());
                 tasks.push(tokio::spawn(enforcer));
@@ -218,17 +220,17 @@ fn start_elector(
 /// After each acquisition, enables the VIPs once no node with a different `svc_leases` holds a Lease.
 async fn enable_vips_when_safe(writer: Arc<Writer>, mut inspector: ShardChecker) {
     let mut tenures = writer.tenure.subscribe();
-    let mut logged = None;
-    while let Some(number) = wait_for_unopened_term(&mut tenures).await {
+    let mut last_obstacle = None;
+    while let Some(tenure_number) = wait_for_unopened_term(&mut tenures).await {
         let obstacle = match inspector.look().await {
             Ok(obstacle) => obstacle,
             Err(error) => Some(format!("API request failed: {error}")),
         };
         if obstacle.is_none() {
-            writer.open(number);
+            writer.open(tenure_number);
         }
 
-        if obstacle != logged {
+        if obstacle != last_obstacle {
             match &obstacle {
                 Some(reason) => {
                     info!(%reason, "acquired a Lease, but not serving its addresses yet");
@@ -237,10 +239,10 @@ async fn enable_vips_when_safe(writer: Arc<Writer>, mut inspector: ShardChecker)
                     info!("no node with a different svc_leases owns Service addresses any more");
                 }
             }
-            logged = obstacle;
+            last_obstacle = obstacle;
         }
 
-        if logged.is_some() {
+        if last_obstacle.is_some() {
             sleep(RECHECK_INTERVAL).await;
         }
     }

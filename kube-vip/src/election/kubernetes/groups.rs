@@ -74,6 +74,7 @@ impl RoleCache {
             grants: grants.unwrap_or_default(),
         };
 
+        // While no Lease changes its role, only the addresses whose record or grant has changed need an update.
         if by_lease == self.by_lease {
             let changed_grants = self.grants.changes(&inputs.grants).map(|change| change.key);
             for address in self.vips.differences(vips).chain(changed_grants) {
@@ -98,7 +99,7 @@ struct RoleInputs<'a> {
 }
 
 impl RoleInputs<'_> {
-    /// `None` if the address has no elected owner.
+    /// This host's role for an address; `None` if the address has no elected owner.
     fn role(&self, address: &IpAddr) -> Option<VipRole> {
         const UNOWNED: VipRole = VipRole::Follower { owner: None };
 

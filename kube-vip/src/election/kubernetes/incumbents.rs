@@ -33,6 +33,7 @@ impl Incumbents {
         let before = std::mem::replace(&mut self.vips, vips.clone());
         self.by_lease.retain(|_, incumbent| now < incumbent.until);
 
+        // Find the Leases that have gained an address from another Lease.
         let mut owners = BTreeMap::new();
         for address in before.differences(vips) {
             if let Some(lease) = vips.lease(address)
@@ -45,6 +46,7 @@ impl Incumbents {
             return;
         }
 
+        // For each of them, collect the nodes that have owned its addresses so far.
         for (address, old) in before.iter() {
             if old.owner != Owner::Everyone
                 && let Some(lease) = vips.lease(address)

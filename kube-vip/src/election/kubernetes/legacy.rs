@@ -48,7 +48,8 @@ impl LegacyOwners {
         }
     }
 
-    /// False where the shared Lease may be in use for other Services indefinitely.
+    /// Whether a legacy holder of the shared Lease may own any Service's address. False where that Lease may be in use
+    /// for other Services indefinitely.
     fn shared_lease_covers_all(&self) -> bool {
         let RegistrySettings { rules, services, .. } = &self.settings;
         if !rules.elect_each || rules.namespace.is_some() || !rules.class.serves(None) {
@@ -64,6 +65,7 @@ impl LegacyOwners {
         }
     }
 
+    /// The network segment on which to probe for each address. Addresses that cannot be probed are left out.
     fn segments(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Segment> {
         let config = self.config.borrow();
         let links = self.links.borrow();
@@ -139,6 +141,7 @@ fn node_address(config: &Config, node: &str, segment: &Segment) -> Option<IpAddr
 }
 
 impl Legacy for LegacyOwners {
+    /// Pairs each address with the Leases under which a legacy agent may own it.
     fn leases(&self, addresses: &BTreeSet<IpAddr>) -> Vec<(IpAddr, LeaseName)> {
         let shared_covers_all = self.shared_lease_covers_all();
         let config = self.config.borrow();
@@ -167,6 +170,7 @@ impl Legacy for LegacyOwners {
         self.group.as_ref().is_some_and(|group| group.is_kept_elsewhere(lease, duration))
     }
 
+    /// Probes the link, and returns the addresses that another host still uses, with its MAC address.
     async fn probe(&mut self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, String> {
         let segments = self.segments(addresses);
         let answers = foreign_answers(segments.clone(), self.links.clone()).await;
@@ -190,6 +194,8 @@ impl Legacy for LegacyOwners {
         in_use.into_iter().map(|(address, mac)| (address, mac.to_string())).collect()
     }
 
+    /// The granted addresses for which an earlier owner answers again, with its MAC address. Collects the result of
+    /// the last background probe, and starts the next one if it is due.
     fn returned(&mut self, is_granted: impl Fn(&IpAddr) -> bool) -> BTreeMap<IpAddr, String> {
         let mut answers = self.check.try_join_next().and_then(Result::ok).unwrap_or_default();
         answers.retain(|address, _| is_granted(address));

@@ -31,6 +31,7 @@ pub(super) struct PodNodes {
     is_required: bool,
 }
 
+/// The Leases that are not `shared`, each with its node rules and its addresses with policy Local.
 pub(super) fn own_leases(config: &Config, shared: &BTreeSet<LeaseName>) -> OwnLeases {
     let vip_leases = config.vips.records().filter_map(Vip::lease);
     let dhcp_leases = config.network.dhcp.values().filter_map(|client| client.lease.as_ref());
@@ -102,7 +103,8 @@ impl Locality {
         let mut nodes = BTreeSet::new();
         let mut is_required = self.is_routed;
         for address in &self.addresses {
-            let ports = placement.ports.starting_at(&(*address, 0, Protocol::Tcp));
+            let lowest_key = (*address, 0, Protocol::Tcp);
+            let ports = placement.ports.starting_at(&lowest_key);
             for (_, balancer) in ports.take_while(|((vip, ..), _)| vip == address) {
                 // A Service with policy Cluster may share the address, and works on any node.
                 if balancer.nat_source != NatSource::Nobody {
@@ -115,7 +117,8 @@ impl Locality {
                 for pod in balancer.serving_endpoints() {
                     let Some(node) = pod.node.as_deref() else { continue };
                     let counts_while_terminating = is_proxied && holder == Some(node);
-                    if pod.weight > 0 || counts_while_terminating {
+                    let is_ready = pod.weight > 0;
+                    if is_ready || counts_while_terminating {
                         nodes.insert(node.to_owned());
                     }
                 }

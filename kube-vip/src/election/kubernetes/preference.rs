@@ -28,6 +28,7 @@ pub(super) struct Situation<'a> {
 }
 
 impl Preference {
+    /// Decides this host's action for the Lease, so that the `preferred` node gets it when it is available.
     pub(super) fn participation(
         &mut self,
         preferred: &PreferredNode,
@@ -62,6 +63,7 @@ impl Preference {
             return Participation::Takes;
         }
 
+        // The Lease is on offer for `RELEASE_DELAY`, and again after each `REBALANCE_BACKOFF`.
         self.released.take_if(|released| now >= *released + REBALANCE_BACKOFF);
         let released = *self.released.get_or_insert(now);
         if now < released + RELEASE_DELAY { Participation::Leaves } else { Participation::Takes }

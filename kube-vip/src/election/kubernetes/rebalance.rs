@@ -79,6 +79,7 @@ impl Rebalancer {
         let eligible = self.eligible_nodes(&placement.peers);
         let eligible: BTreeSet<&str> = eligible.iter().map(String::as_str).collect();
         let host = self.services.node.as_str();
+        // A host that is not eligible releases its Leases at once.
         let min_delay = if eligible.contains(host) { RELEASE_DELAY } else { Duration::ZERO };
 
         let mut proposals = self.shard_proposals(&eligible, &holder);
@@ -99,6 +100,7 @@ impl Rebalancer {
         parts
     }
 
+    /// This host's action for each shard, so that the shards are spread evenly over the `eligible` nodes.
     fn shard_proposals(
         &self,
         eligible: &BTreeSet<&str>,
@@ -141,13 +143,14 @@ impl Rebalancer {
         }
 
         let since = *self.surplus_since.entry(lease.clone()).or_insert(now);
-        let keeps = self.keeps_until.get(lease).is_some_and(|until| now < *until);
-        if keeps || now < since + delay {
+        let is_backing_off = self.keeps_until.get(lease).is_some_and(|until| now < *until);
+        if is_backing_off || now < since + delay {
             return Participation::Takes;
         }
         Participation::Leaves
     }
 
+    /// Keeps a Lease that has come back to this host for a while, and longer if it has recently done so before.
     fn back_off(&mut self, lease: &LeaseName, now: Instant) {
         self.keeps_until.retain(|_, until| now < *until + REBALANCE_BACKOFF);
 
@@ -210,11 +213,11 @@ fn service_lease_participation(
 
     // The holder competes with the best of the other nodes.
     let others = eligible.iter().filter(|node| Some(**node) != holder);
-    let best = others.filter_map(|node| rank(node, locality, pod_nodes)).max();
+    let best_other = others.filter_map(|node| rank(node, locality, pod_nodes)).max();
     let mut candidates = eligible.clone();
     candidates.retain(|&node| {
         let rank = rank(node, locality, pod_nodes);
-        rank.is_some() && (rank == best || Some(node) == holder)
+        rank.is_some() && (rank == best_other || Some(node) == holder)
     });
 
     let part = shard_assignment::service_lease_participation(host, &candidates, lease, pod_nodes);
@@ -226,12 +229,12 @@ fn service_lease_participation(
     let can_hand_over = holder == Some(host) && placement.forwards;
     if can_hand_over
         && let Some(delay) = locality.failback()
-        && best > rank(host, locality, pod_nodes)
+        && best_other > rank(host, locality, pod_nodes)
     {
         return (Participation::Leaves, delay);
     }
 
-    // Agents that start together have not connected yet.
+    // Agents that start together have not connected yet, so a preferred node may be about to appear.
     if holder.is_none() && placement.peers.is_empty() && locality.prefers_other(host) {
         return (Participation::Waits, Duration::ZERO);
     }

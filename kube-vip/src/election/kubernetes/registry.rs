@@ -80,6 +80,7 @@ pub(super) struct Registry {
 }
 
 impl Registry {
+    /// Starts the task that claims this node's Service addresses in the registry.
     pub(super) fn start(
         mut settings: RegistrySettings,
         main: &Settings,
@@ -118,6 +119,7 @@ impl Registry {
         }
     }
 
+    /// Assigns each changed Service address to its Lease, and wakes the claimer.
     pub(super) fn configure(&mut self, config: &Config) {
         self.config.send_replace(config.clone());
         let old = std::mem::replace(&mut self.vips, config.vips.clone());
@@ -165,6 +167,7 @@ impl Registry {
     }
 }
 
+/// Runs the claimer's rounds forever. Sends on `notices` whenever the warning or the grants have changed.
 async fn run(
     mut claimer: Claimer<Fence, RegistryApi, LegacyOwners>,
     ownership: Shared<Fence>,
@@ -184,13 +187,13 @@ async fn run(
         } else if last_without_notice.elapsed() <= REPORT_AFTER {
             notice = None;
         }
-        let is_new = *notices.borrow() != notice;
-        if is_new {
+        let is_new_notice = *notices.borrow() != notice;
+        if is_new_notice {
             log_notice(notice.as_deref());
         }
 
-        let before = std::mem::replace(&mut grants, ownership.lock().grants().clone());
-        if is_new || !before.ptr_eq(&grants) {
+        let old_grants = std::mem::replace(&mut grants, ownership.lock().grants().clone());
+        if is_new_notice || !old_grants.ptr_eq(&grants) {
             notices.send_replace(notice);
         }
 
@@ -230,6 +233,7 @@ pub(super) struct LeaseHandle {
 }
 
 impl LeaseHandle {
+    /// Accepts a term that the Lease's record does not back. Addresses are inherited from the registry as last seen.
     pub(super) fn keep(&self, uid: &str, term: lease::Term) {
         let recorded = self.recorded.as_ref().map(watch::Receiver::borrow);
         let last_seen = recorded.as_deref().and_then(Option::as_ref);

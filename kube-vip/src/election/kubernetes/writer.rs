@@ -116,6 +116,7 @@ impl Writer {
         if self.tenure.borrow().open { Some(term) } else { None }
     }
 
+    /// Passes the current term to the fence and the registry, if the VIPs are enabled.
     fn publish_term(&self, held: &Held) -> io::Result<()> {
         let Some((term, uid)) = self.open_term(held) else { return Ok(()) };
 
@@ -128,20 +129,25 @@ impl Writer {
         result
     }
 
+    /// Records and publishes a new term. `is_kept` means that the Lease's record does not back it.
     fn accept(&self, term: Term, is_kept: bool) -> io::Result<()> {
         let mut held = self.lock();
-        let continues = held.term.as_ref().is_some_and(|(last, _)| last.until > now());
+        let continues_tenure = held.term.as_ref().is_some_and(|(last, _)| last.until > now());
         held.term = Some((term, held.last_uid.clone()));
         held.is_kept = is_kept;
 
-        if self.guarded && !continues {
+        if self.guarded && !continues_tenure {
             self.tenure.send_modify(|tenure| {
                 *tenure = Tenure { number: tenure.number + 1, begun: true, open: false };
             });
         }
         if is_kept {
-            // The inspector needs the API server. The registry still gives each address to one Lease only.
-            self.tenure.send_if_modified(|tenure| !std::mem::replace(&mut tenure.open, true));
+            // The VIPs are enabled without the `svc_leases` check, which needs the API server. The registry still
+            // gives each address to one Lease only.
+            self.tenure.send_if_modified(|tenure| {
+                let was_open = std::mem::replace(&mut tenure.open, true);
+                !was_open
+            });
 
             if held.last_uid.is_empty()
                 && let Some(verified) = &self.verified

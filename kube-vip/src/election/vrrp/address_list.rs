@@ -39,11 +39,13 @@ impl PeerList {
         differs
     }
 
+    /// Whether `other` follows its sender's last advertisement too closely to be the next periodic one.
     fn is_repetition(&self, other: &Advertisement, source: IpAddr, now: Duration) -> bool {
         let Some((sender, priority, received_at)) = self.original else { return false };
         sender == source && priority == other.priority && now < received_at + other.interval / 4
     }
 
+    /// A copy of `own` with the peer's list; `None` if that list is the same, or has only unrelated addresses.
     pub(super) fn repetition(&self, own: &Advertisement) -> Option<Advertisement> {
         let (_, addresses) = self.differing.clone()?;
         let is_related =

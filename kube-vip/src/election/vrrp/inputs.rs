@@ -52,6 +52,7 @@ impl Inputs {
         }
     }
 
+    /// Updates the inputs that depend on this host's interfaces, and whether the host is leaving.
     pub(super) fn observe(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
         self.down.clear();
         for tracker in &self.group.track {
@@ -97,6 +98,7 @@ fn usable_link<'a>(
     live_link(name, eligibility).ok_or_else(|| format!("{name} is down"))
 }
 
+/// The interface and addresses for a group's advertisements, or the reason why this host cannot serve the group.
 fn endpoint(
     group: &Group,
     options: &GroupOptions,
@@ -111,6 +113,7 @@ fn endpoint(
         let Some(interface) = config.interface_of(vip) else {
             return Err(format!("{vip} has no usable interface"));
         };
+        // The interface of each VIP must be usable too.
         usable_link(interface, untracked, eligibility)?;
     }
 

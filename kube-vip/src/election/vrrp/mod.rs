@@ -137,7 +137,7 @@ impl Groups {
         let sync_group = self.handles.iter().find(|handle| has_vip(handle)).and_then(sync_group_of);
 
         for handle in &self.handles {
-            if has_vip(handle) || sync_group.is_some() && sync_group_of(handle) == sync_group {
+            if has_vip(handle) || (sync_group.is_some() && sync_group_of(handle) == sync_group) {
                 handle.update(|inputs| {
                     let number = inputs.order.map_or(0, |(number, _)| number + 1);
                     inputs.order = Some((number, order));
@@ -164,7 +164,9 @@ impl Groups {
         self.handles.iter().map(|handle| handle.status(config)).collect()
     }
 
+    /// Updates, starts and stops tasks to match the configured groups. A new task continues from its resumption, if any.
     fn update_groups(&mut self, config: &Config, resumptions: &[Resumption]) {
+        // The handles that remain in `previous` are dropped, which ends their tasks.
         let mut previous = std::mem::take(&mut self.handles);
         let mut new_tasks = Vec::new();
 
@@ -192,10 +194,11 @@ impl Groups {
         for task in new_tasks {
             self.tasks.spawn_on(task, self.thread.handle());
         }
+        // Reap the tasks that have ended.
         while self.tasks.try_join_next().is_some() {}
     }
 
-    /// Returns the group's task.
+    /// Adds a group's handle and joins its sync group. Returns the group's task, which the caller must spawn.
     fn add_group(
         &mut self,
         mut inputs: Inputs,

@@ -51,6 +51,7 @@ impl Notifier {
     }
 }
 
+/// Runs each new list of commands in order, until the sender is dropped.
 async fn run_pending(mut pending: watch::Receiver<Vec<Command>>) {
     let mut background = JoinSet::new();
     while pending.changed().await.is_ok() {

@@ -15,6 +15,7 @@ pub(super) struct Replication {
 }
 
 impl Replication {
+    /// Listens on `localPeer`, and connects to the configured peers.
     pub(super) async fn start(
         config: &Config,
         source: &SecretSource,

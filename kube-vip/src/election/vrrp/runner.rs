@@ -84,7 +84,7 @@ struct Runner {
     inherited_until: Option<Duration>,
 }
 
-/// Runs until `inputs` is closed.
+/// Takes part in one group's election until `inputs` is closed, and publishes its state in `reports`.
 pub(super) async fn run(
     context: Context,
     mut inputs: watch::Receiver<Inputs>,
@@ -100,6 +100,7 @@ pub(super) async fn run(
     runner.resume(resumption);
 
     loop {
+        // During an upgrade, publish the state for the successor, and stay silent unless the successor fails.
         if runner.inputs.is_suspended {
             let resumption = Box::new(runner.resumption(notifier.state()));
             reports.send_modify(|report| report.resumption = Some(resumption));
@@ -177,6 +178,7 @@ impl Runner {
         self.resumed = resumption.position.zip(resumption.endpoint.and_then(Result::ok));
     }
 
+    /// The state that a successor needs. The notify commands have last run for `notified`.
     fn resumption(&self, notified: State) -> Resumption {
         let group = &self.inputs.group;
         let names = group.track.iter().map(|tracker| tracker.name.clone());
@@ -199,6 +201,7 @@ impl Runner {
         }
     }
 
+    /// Adopts new inputs: begins a new order, and applies a changed list of VIPs to the current lease.
     fn set_inputs(&mut self, inputs: Inputs) {
         self.steering.set_drained(inputs.is_drained, now());
         if let Some((_, order)) = inputs.order
@@ -207,11 +210,11 @@ impl Runner {
             self.steering.begin(order, now());
         }
 
-        let before = std::mem::replace(&mut self.inputs, inputs).group.vips;
+        let old_vips = std::mem::replace(&mut self.inputs, inputs).group.vips;
         if let Some(lease) = self.lease
-            && before != self.inputs.group.vips
+            && old_vips != self.inputs.group.vips
         {
-            self.withdraw(before.iter().filter(|vip| !self.inputs.group.vips.contains(vip)));
+            self.withdraw(old_vips.iter().filter(|vip| !self.inputs.group.vips.contains(vip)));
             self.offer(lease);
         }
     }
@@ -234,7 +237,9 @@ impl Runner {
             }
         };
 
-        let mut resignation = router.hold(others != Readiness::Ready, now());
+        // A master resigns if the rest of its sync group is not ready, or if it was ordered to yield.
+        let waits_for_sync_group = others != Readiness::Ready;
+        let mut resignation = router.hold(waits_for_sync_group, now());
         if self.steering.take_resignation(&self.inputs.group, now()) {
             resignation = resignation.or(router.resign(now()));
         }
@@ -244,9 +249,9 @@ impl Runner {
 
         // A timer may fire only if nothing had arrived by its deadline, so read the clock first.
         let started = now();
-        let is_drained = self.receive_packets(&mut router, &sockets);
-        let due = router.poll(started);
-        self.apply(&mut router, &sockets, due);
+        let is_queue_empty = self.receive_packets(&mut router, &sockets);
+        let due_advertisement = router.poll(started);
+        self.apply(&mut router, &sockets, due_advertisement);
 
         self.report_state(&router, sockets.endpoint.source, others);
         let role = match router.state() {
@@ -258,10 +263,10 @@ impl Runner {
 
         let pause = router.deadline().saturating_sub(now()).min(TICK);
         self.session = Some((router, sockets));
-        if is_drained { pause } else { Duration::ZERO }
+        if is_queue_empty { pause } else { Duration::ZERO }
     }
 
-    /// Returns whether the queue was emptied within [`RECEIVE_BUDGET`].
+    /// Passes the queued advertisements to the router. Returns whether the queue was emptied within [`RECEIVE_BUDGET`].
     fn receive_packets(&mut self, router: &mut Router, sockets: &Sockets) -> bool {
         for _ in 0..RECEIVE_BUDGET {
             let Some(packet) = sockets.receive() else { return true };
@@ -324,7 +329,7 @@ impl Runner {
         }
     }
 
-    /// Where this host may participate.
+    /// Returns the endpoint at which this host may participate, or the reason why it may not.
     fn check_eligibility(&self) -> Result<Endpoint, Inactive> {
         if self.inputs.leaving {
             return Err(Inactive::Leaving);
@@ -341,6 +346,7 @@ impl Runner {
 
         for (tracker, result) in self.inputs.group.track.iter().zip(&self.report.results) {
             match result {
+                // A tracker without a weight causes a fault instead of changing the priority.
                 Some(Err(error)) if tracker.weight == 0 => {
                     return Err(Inactive::Fault(format!("{} failed: {error}", tracker.name)));
                 }
@@ -372,6 +378,7 @@ impl Runner {
             return Ok((router, sockets));
         }
 
+        // The previous agent's position is valid only at the same endpoint. Otherwise this host starts afresh.
         let resumed = resumed.filter(|(_, previous)| *previous == endpoint);
         if resumed.is_none() {
             self.leave();
@@ -390,6 +397,7 @@ impl Runner {
         Ok((router, sockets))
     }
 
+    /// Decodes a packet; `None` unless it is an acceptable advertisement for this group.
     fn validate(&mut self, packet: &Packet) -> Option<Received> {
         let group = &self.inputs.group;
         let source = packet.source;
@@ -425,6 +433,7 @@ impl Runner {
         }
 
         let has_other_list = self.peer_list.observe(&own, other, source, now());
+        // A different address list is tolerated, so compare the other settings without it.
         let with_same_list = Advertisement { addresses: other.addresses.clone(), ..own };
         let mismatch = Mismatch::between(&with_same_list, other);
         if lacks_password {
@@ -446,14 +455,18 @@ impl Runner {
         })
     }
 
-    /// Acts on a result of the state machine, in the order that [`Router`] requires.
+    /// Acts on a result of the state machine, in the order that [`Router`] requires: ends a lost lease, advertises
+    /// `priority` if there is one, and then offers a new lease.
     fn apply(&mut self, router: &mut Router, sockets: &Sockets, priority: Option<u8>) {
         let lease = match router.state() {
             vrrp::State::Master(lease) => Some(lease),
             vrrp::State::Backup { .. } | vrrp::State::Claiming => None,
         };
-        if lease.is_none() && !self.end_lease() {
-            return;
+        if lease.is_none() {
+            let has_ended = self.end_lease();
+            if !has_ended {
+                return;
+            }
         }
 
         if let Some(priority) = priority
@@ -463,6 +476,7 @@ impl Runner {
             self.warn(format!(
                 "failed to send an advertisement: {error}; allow IP protocol 112 in the firewall"
             ));
+            // A host that cannot advertise must not be master, so it starts again as a backup.
             self.end_lease();
             *router = Router::new(router.settings, now());
             return;
@@ -478,11 +492,12 @@ impl Runner {
         }
     }
 
+    /// Ends the lease and the session. A master announces that it stops, if the kernel no longer answers for the VIPs.
     fn leave(&mut self) {
-        let is_silent = self.end_lease();
+        let has_lease_ended = self.end_lease();
         if let Some((router, sockets)) = self.session.take()
             && let Some(priority) = router.stop()
-            && is_silent
+            && has_lease_ended
         {
             // If the link is down, the backups time out instead.
             let _ = self.advertise(&sockets, priority);
@@ -512,9 +527,11 @@ impl Runner {
         }
     }
 
-    /// Returns false if the kernel may answer until the deadline, so that this host must not send priority 0.
+    /// Ends this agent's lease, and any that it has inherited. Returns false if the kernel may answer until the
+    /// deadline, so that this host must not send priority 0.
     fn end_lease(&mut self) -> bool {
-        if self.inherited_until.take().is_some_and(|until| now() < until)
+        let inherited_until = self.inherited_until.take();
+        if inherited_until.is_some_and(|until| now() < until)
             && let Err(error) = self.context.fence.end_left()
         {
             error!(%error, "failed to end the previous agent's VIP ownership");
@@ -527,6 +544,7 @@ impl Runner {
         self.withdraw(self.inputs.group.vips.iter())
     }
 
+    /// Ends the ownership of `vips`, and returns whether that succeeded for all of them.
     fn withdraw<'a>(&self, vips: impl Iterator<Item = &'a IpAddr>) -> bool {
         let mut all_withdrawn = true;
         for vip in vips {
@@ -538,6 +556,7 @@ impl Runner {
         all_withdrawn
     }
 
+    /// Logs and shows a warning. While one is shown, a repetition extends it and any other is dropped.
     fn warn(&mut self, text: String) {
         if self.report.warning.is_none() {
             warn!(group = self.inputs.group.name, "VRRP: {text}");
@@ -549,6 +568,7 @@ impl Runner {
         self.warned_at = Instant::now();
     }
 
+    /// Sends the report, logs a change of state, and wakes the main loop if anything has changed.
     fn publish(&self, reports: &watch::Sender<Report>) {
         let before = reports.send_replace(self.report.clone());
 

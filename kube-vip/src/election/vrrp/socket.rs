@@ -74,6 +74,7 @@ impl Sockets {
         let sender = endpoint.socket()?;
         let receiver = endpoint.socket()?;
         sender.bind(&endpoint.scoped(endpoint.source))?;
+        // The sender is never read, so it gets the smallest possible receive buffer.
         sender.set_recv_buffer_size(0)?;
 
         match endpoint.group {
@@ -149,6 +150,7 @@ impl Sockets {
     fn receive_v4(&self, buffer: &mut [u8; MAX_PACKET]) -> Option<Packet> {
         let length = recv(self.receiver.as_raw_fd(), buffer, MsgFlags::empty()).ok()?;
 
+        // The low four bits of the first byte are the header's length in 32-bit words.
         let header_length = usize::from(buffer[0] & 0xf) * 4;
         let source: [u8; 4] = *buffer[SOURCE_OFFSET..].first_chunk()?;
         let destination: [u8; 4] = *buffer[DESTINATION_OFFSET..].first_chunk()?;
@@ -160,6 +162,7 @@ impl Sockets {
         })
     }
 
+    /// Raw IPv6 sockets deliver no header, so the destination and the hop limit come from control messages.
     fn receive_v6(&self, buffer: &mut [u8; MAX_PACKET]) -> Option<Packet> {
         let mut control = nix::cmsg_space!(libc::in6_pktinfo, libc::c_int);
         let mut parts = [IoSliceMut::new(buffer)];

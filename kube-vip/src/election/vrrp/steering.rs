@@ -104,23 +104,29 @@ impl Steering {
         true
     }
 
+    /// Follows the router's `role` after a step: adjusts the priority offset, and ends an order that is done or has
+    /// timed out. `base` is the priority without the offset.
     pub(super) fn observe(&mut self, role: Role, base: u8, group: &Group, now: Duration) {
         let timeout = MAX_INTERVALS * group.interval.max(Duration::from_secs(1));
         self.pending.take_if(|pending| now > pending.since + timeout);
 
         let difference = |master: u8| i16::from(master) - i16::from(base);
         match (self.pending, role) {
+            // Without an order, an offset lasts only while it favours the current role.
             (None, Role::Master) => self.offset = self.offset.max(0),
             (None, Role::Backup(_)) => self.offset = self.offset.min(0),
 
+            // To take over, rise just above the master's priority.
             (Some(Pending { order: Order::Take, .. }), Role::Backup(Some(master))) => {
                 self.offset = (difference(master) + 1).max(0);
             }
+            // After yielding, stay just below the new master's priority.
             (Some(Pending { order: Order::Yield, .. }), Role::Backup(Some(master))) => {
                 self.offset = (difference(master) - 1).min(0);
                 self.pending = None;
             }
 
+            // A master has either taken over, or is master again because no host took over after it resigned.
             (Some(Pending { order, has_resigned, .. }), Role::Master) => {
                 if order == Order::Take || has_resigned {
                     self.pending = None;

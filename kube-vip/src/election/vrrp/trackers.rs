@@ -36,6 +36,7 @@ impl Trackers {
         wanted.iter().map(|tracker| self.read_or_start(tracker, inputs)).collect()
     }
 
+    /// Returns a tracker's latest result, and starts its check if that is not running. An interface needs no check.
     fn read_or_start(&mut self, tracker: &Tracker, inputs: &Inputs) -> TrackResult {
         let target = &tracker.target;
         if let Some((_, result)) = self.running.iter_mut().find(|(running, _)| running == target) {
@@ -53,6 +54,7 @@ impl Trackers {
                 options.test = Some(Test::Command(command));
                 let options = Some(options.into());
                 let how = HealthCheck { period, fall, rise, options, ..HealthCheck::TCP };
+                // A command has no backend, so the address is a placeholder.
                 Check { backend: (Ipv4Addr::UNSPECIFIED, 0).into(), how }
             }
         };
@@ -86,6 +88,8 @@ fn spawn_check(name: String, check: Check, first: TrackResult) -> watch::Receive
     receiver
 }
 
+/// Repeats a check forever, and publishes each change between passing and failing.
+///
 /// As in keepalived, the first result counts at once, and later ones after `fall` or `rise` in a row.
 async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) {
     let HealthCheck { fall, rise, .. } = check.how;
@@ -113,7 +117,11 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         let mut period = check.how.period;
         if let Some(result) = result {
             let has_passed = result.is_ok();
-            if threshold.as_mut().is_none_or(|threshold| threshold.record(has_passed).is_some()) {
+            let has_changed = match &mut threshold {
+                Some(threshold) => threshold.record(has_passed).is_some(),
+                None => true,
+            };
+            if has_changed {
                 threshold = Some(Threshold::new(has_passed, fall, rise));
                 publish(name, result, results);
             }

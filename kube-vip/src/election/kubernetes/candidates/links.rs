@@ -51,6 +51,7 @@ impl LeaseLinks<'_> {
 }
 
 impl Candidates {
+    /// Sets whether each candidate may own its Lease, from the carriers of the Lease's interfaces.
     pub(super) fn follow_carriers(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
         let mut by_lease = self.links_by_lease(config, eligibility);
         let has_uplink = eligibility.has_carrier(&config.interface);
@@ -64,9 +65,10 @@ impl Candidates {
                 .unwrap_or(LeaseLinks::without_addresses(has_uplink));
             let owns = candidate.owns();
 
-            let elapsed = links.detection_time(group.as_ref(), eligibility);
+            // If a move would end connections, a lost carrier is tolerated for the rest of the failover delay.
+            let detection_time = links.detection_time(group.as_ref(), eligibility);
             let delay = if self.assignment.has_cost(lease) {
-                self.failover_delay.saturating_sub(elapsed)
+                self.failover_delay.saturating_sub(detection_time)
             } else {
                 Duration::ZERO
             };
@@ -74,6 +76,7 @@ impl Candidates {
             candidate.carrier.return_delay = if owns { Duration::ZERO } else { delay };
 
             if let Some(group) = &group {
+                // A handover gains nothing if all other hosts have lost a link too.
                 let is_lost_everywhere =
                     group.share_lost_link(lease.as_ref(), links.has_lost_link());
                 if owns && is_lost_everywhere {
@@ -88,11 +91,13 @@ impl Candidates {
                 None => false,
             };
             let hands_over = carrier.update_handover(&links.interfaces, has_peer && owns, now);
+            // A stopping agent is not eligible, but keeps the Leases that it leaves to its successor.
             let stays = self.is_eligible || candidate.restart_time.is_some();
             candidate.set_eligible(stays && may_own && !hands_over);
         }
     }
 
+    /// The state of each Lease's interfaces. The main Lease has the key `None`.
     fn links_by_lease<'a>(
         &self,
         config: &'a Config,
@@ -108,6 +113,7 @@ impl Candidates {
             }
         }
 
+        // One VIP that this host cannot serve rules out its whole Lease.
         for vip in eligibility.unservable.iter().filter_map(|address| config.vips.get(address)) {
             by_lease.entry(vip.lease()).or_default().has_carrier = None;
         }

@@ -181,7 +181,8 @@ impl Candidates {
         }
         wanted.extend(config.network.dhcp.values().map(|client| client.lease.clone()));
 
-        if self.first_shard.is_some() {
+        let is_sharded = self.first_shard.is_some();
+        if is_sharded {
             wanted.extend(self.shared.iter().map(|lease| self.key(lease)));
         }
         if let Some(registry) = &self.registry {
@@ -201,6 +202,7 @@ impl Candidates {
         let wanted = self.wanted_leases(config);
         self.stop_unwanted(&wanted);
 
+        // The index of Services is built only if a new candidate needs it.
         let mut services = None;
         for lease in wanted {
             if self.candidates.contains_key(&lease) {
@@ -222,6 +224,7 @@ impl Candidates {
         }
     }
 
+    /// Stops the candidates for all other Leases. Only the main Lease and the shards are released; the rest expire.
     fn stop_unwanted(&mut self, wanted: &BTreeSet<Key>) {
         for (lease, candidate) in self.candidates.extract_if(.., |lease, _| !wanted.contains(lease))
         {
@@ -235,6 +238,7 @@ impl Candidates {
         }
     }
 
+    /// Starts campaigning for a Lease; `None` is the main one.
     fn start_candidate(
         &self,
         config: &Config,
@@ -421,6 +425,7 @@ impl Election for Candidates {
         }
     }
 
+    /// Applies the address registry's current state to the candidates.
     fn settle(&mut self, config: &Config) {
         let Some(registry) = &self.registry else { return };
         let mut ownership = registry.ownership.lock();
@@ -508,8 +513,9 @@ impl Election for Candidates {
 
     fn expect_restart(&mut self, config: &Config) {
         let Some(costs) = &self.assignment.costs else { return };
-        let has_records = self.group().is_some_and(|group| group.report().kept == 0);
-        if self.failover_delay.is_zero() || !has_records || !self.fence.can_shorten() {
+        // A kept Lease is one that this host owns without a record in the API server to back it.
+        let are_all_recorded = self.group().is_some_and(|group| group.report().kept == 0);
+        if self.failover_delay.is_zero() || !are_all_recorded || !self.fence.can_shorten() {
             return;
         }
 

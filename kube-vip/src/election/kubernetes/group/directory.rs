@@ -89,6 +89,7 @@ impl Directory {
         Self { node, own_key, has_services, agents, is_published: false, strict_node: None }
     }
 
+    /// Adds or updates an agent. This node's own card only shows whether its key is published.
     pub(super) fn insert(&mut self, node: &str, card: Card, is_expected: bool) {
         if node == self.node {
             self.is_published |= card.key == self.own_key;
@@ -99,6 +100,7 @@ impl Directory {
         let mut agent = Agent { card, is_expected, macs: BTreeSet::new(), key, last: None };
         if let Some(previous) = self.agents.remove(node) {
             agent.macs = previous.macs;
+            // Sequence numbers are comparable only under the same key.
             if previous.key == key {
                 agent.last = previous.last;
             }
@@ -110,6 +112,8 @@ impl Directory {
         if self.has_services { SERVICES_PEER } else { PEER }
     }
 
+    /// Updates the agents from the annotations of the Nodes.
+    ///
     /// A stopping agent removes its annotation. Its key is retained, since it may start again during an API outage.
     /// So is that of a deleted Node while it holds a Lease, since its host is usually switched off next.
     pub(super) fn read_nodes(&mut self, nodes: &Nodes, is_holder: impl Fn(&str) -> bool) {
@@ -127,6 +131,7 @@ impl Directory {
                 continue;
             };
 
+            // `claims` is the agent's public key. An agent without one sends no claims.
             match claims {
                 None if *node != self.node => {
                     self.agents.remove(node);
@@ -192,6 +197,7 @@ impl Directory {
         if let Some(last) = &agent.last {
             let is_duplicate =
                 last.signature == *envelope.signature && now < last.at + DUPLICATE_WINDOW;
+            // The second copy still shows that its path works, but its claims were delivered with the first.
             if is_duplicate {
                 return Ok((node, Message::new(last.has_api, Vec::new())));
             }

@@ -16,6 +16,8 @@ use crate::view::{Link, Mac};
 
 const ROUNDS: u32 = 3;
 const ROUND_TIME: Duration = Duration::from_millis(25);
+/// Neighbours are asked only in the first rounds of a check.
+const WITNESS_ROUNDS: u32 = 2;
 
 /// Neighbours that are asked per round, until any host is heard.
 const WITNESSES: usize = 3;
@@ -57,6 +59,7 @@ impl Check {
         self.round == ROUNDS && self.due <= now
     }
 
+    /// Sends one round of probes for the sampled addresses, unless a host has answered already.
     fn send_probes(&mut self, socket: Option<&AsyncPacketSocket>, links: &[Link]) {
         let only_listens = self.is_periodic && self.round > 0;
         if only_listens || !self.outcome.answers.is_empty() {
@@ -140,7 +143,9 @@ impl LinkChecker {
         let mut asks_witnesses = false;
         for check in self.checks.iter_mut().filter(|check| check.due <= now) {
             check.send_probes(self.socket.as_ref(), links);
-            asks_witnesses |= check.round < 2 && self.heard_at < check.outcome.started;
+            // Silence proves nothing unless this host receives at all, which a neighbour's answer would show.
+            let is_link_silent = self.heard_at < check.outcome.started;
+            asks_witnesses |= check.round < WITNESS_ROUNDS && is_link_silent;
             check.round += 1;
             check.due = now + ROUND_TIME;
         }
@@ -152,6 +157,7 @@ impl LinkChecker {
         outcomes
     }
 
+    /// Opens the socket if necessary, and keeps it open for another [`LINGER`].
     fn listen(&mut self, links: &[Link]) {
         self.closes_at = now() + LINGER;
         if self.socket.is_some() || links.is_empty() {
@@ -171,6 +177,7 @@ impl LinkChecker {
         is_excluded: impl Fn(&IpAddr) -> bool,
     ) -> Option<bool> {
         self.listen(links);
+        // Without a socket, no answer could be heard.
         self.socket.as_ref()?;
         Some(self.ask_witnesses(links, is_excluded).await)
     }
@@ -193,6 +200,7 @@ impl LinkChecker {
             let is_gateway = self.gateways.contains(&neighbour.address);
             let is_last_heard = Some(neighbour.address) == last_heard;
             let tie_breaker = random.hash_one(neighbour.address);
+            // `false` sorts first.
             (!is_gateway, !is_last_heard, !neighbour.is_resolved, tie_breaker)
         });
 

@@ -73,6 +73,7 @@ struct Search {
 }
 
 impl LinkWatch {
+    /// Records a peer's message on `link`. It counts as missed on the peer's other links, at most once per round.
     pub(super) fn hear_peer(&mut self, now: Duration, node: &str, link: u32) {
         if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(node) {
             return;
@@ -112,7 +113,7 @@ impl LinkWatch {
         search.due = now + if is_urgent { FIRST_ROUND } else { ROUND };
     }
 
-    /// For how long this host's dead ports had been silent when they were noticed.
+    /// For how long this host's dead ports had been silent when they were noticed. Zero if probes have shown it.
     pub(super) fn detection_time(&self) -> Duration {
         if self.verdict.own.is_empty() {
             return Duration::ZERO;
@@ -140,6 +141,7 @@ impl LinkWatch {
         probes: impl Fn(&str) -> Option<Probes>,
     ) -> &DeadLinks {
         let mut by_link = BTreeMap::<u32, BTreeMap<String, Presence>>::new();
+        // Forget the peers that have left, and collect the presence of the others on each link.
         self.peers.retain(|node, peer| {
             let Some(probes) = probes(node) else { return false };
             let is_heard = now < peer.last_message + ROUND * (MISSED_ROUNDS + 1);
@@ -159,14 +161,16 @@ impl LinkWatch {
         &self.verdict
     }
 
+    /// Adds to the verdict either this host's port on `link`, or the ports of the peers that are lost there.
     fn judge_link(&mut self, link: u32, peers: &BTreeMap<String, Presence>, previous: &DeadLinks) {
         let lost = count_peers(peers, Presence::Lost);
         let overdue = count_peers(peers, Presence::Overdue);
-        let mut receives = count_peers(peers, Presence::Present) > 0;
+        let mut own_port_works = count_peers(peers, Presence::Present) > 0;
 
-        if receives || lost == 0 {
+        if own_port_works || lost == 0 {
             self.searches.remove(&link);
         } else if overdue == 0 || self.searches.contains_key(&link) {
+            // No peer is heard here, so a search for other hosts must tell whose port has failed.
             let search = self.searches.entry(link).or_default();
             let has_timed_out = search.unanswered >= MISSED_ROUNDS;
             // Without a third host, nothing tells which of two ports has failed.
@@ -175,11 +179,11 @@ impl LinkWatch {
                 self.verdict.own.insert(link);
                 return;
             }
-            receives = search.has_heard || has_timed_out;
+            own_port_works = search.has_heard || has_timed_out;
         }
 
         for (node, presence) in peers {
-            if *presence == Presence::Lost && (receives || previous.has_peer(node, link)) {
+            if *presence == Presence::Lost && (own_port_works || previous.has_peer(node, link)) {
                 self.verdict.peers.entry(node.clone()).or_default().insert(link);
             }
         }
@@ -195,29 +199,33 @@ fn any_other_link_is(probes: &Probes, link: u32, wanted: Liveness) -> bool {
 }
 
 impl Port {
+    /// Decides whether the peer is still on `link`, from its probes and missed heartbeats. `is_heard` says whether it
+    /// has recently sent a message on any link.
     fn update_presence(&mut self, link: u32, probes: &Probes, is_heard: bool) -> Presence {
-        let here = probes.get(&link).copied().unwrap_or_default();
+        let probe_here = probes.get(&link).copied().unwrap_or_default();
         let is_up_elsewhere = any_other_link_is(probes, link, Liveness::Up);
         let is_down_elsewhere = any_other_link_is(probes, link, Liveness::Down);
 
-        if here == Liveness::Up {
+        if probe_here == Liveness::Up {
             self.trusts_probes = true;
             self.missed = 0;
             return Presence::Present;
         }
-        if !is_up_elsewhere && (is_down_elsewhere || !is_heard) {
+        let seems_gone = is_down_elsewhere || !is_heard;
+        if seems_gone && !is_up_elsewhere {
             self.trusts_probes = false;
             return Presence::Absent;
         }
 
         // The verdict must outlast the probes, which end when the peer releases its Leases.
-        if here == Liveness::Down && self.trusts_probes && is_up_elsewhere {
+        if probe_here == Liveness::Down && self.trusts_probes && is_up_elsewhere {
             self.missed = MISSED_ROUNDS;
         }
 
+        // One miss is normal: a heartbeat may have arrived on another link first.
         if self.missed >= MISSED_ROUNDS {
             Presence::Lost
-        } else if here != Liveness::Unknown || self.missed > 1 {
+        } else if probe_here != Liveness::Unknown || self.missed > 1 {
             Presence::Overdue
         } else if is_heard {
             Presence::Present

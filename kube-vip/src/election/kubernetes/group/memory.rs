@@ -38,6 +38,7 @@ struct Agent {
 }
 
 impl Memory {
+    /// Gives a new `directory` and `group` what the previous agent knew.
     pub(super) fn restore(self, directory: &mut Directory, group: &mut Group) {
         directory.is_published = self.is_published;
         for (node, agent) in &self.agents {
@@ -80,7 +81,7 @@ impl Memory {
     }
 }
 
-/// Saves changes until `end`, and once more then.
+/// Writes the group's state to `file` whenever it has changed, until `end` resolves, and once more then.
 pub(super) async fn save(
     shared: Arc<Shared>,
     file: StateFile,

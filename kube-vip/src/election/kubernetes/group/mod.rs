@@ -301,6 +301,7 @@ impl AgentGroup {
         self.shared.costs.send_replace(costs.clone());
     }
 
+    /// The Leases with VIPs that have a failover delay.
     pub(crate) fn delayed_leases(&self) -> Vec<DelayedLease> {
         let vips = self.shared.config.borrow().vips.clone();
         let keys: BTreeSet<_> = vips.records().map(|vip| vip.lease().cloned()).collect();

@@ -40,6 +40,7 @@ struct Roster<'a> {
 }
 
 impl Roster<'_> {
+    /// Updates this agent's card, when each `listed` agent was last heard, and whether this host is a holder.
     fn refresh(&mut self, listed: &Cards) {
         self.own_card.addresses.clone_from(&self.shared.config.borrow().local_peer.addresses);
 
@@ -100,7 +101,7 @@ pub(super) async fn maintain(
         }
 
         // Jitter separates agents that start together, and bounds the writes of two that share a name.
-        let jitter = (RandomState::new().hash_one(()) % 100) as u32;
-        sleep(RETRY_INTERVAL + RETRY_INTERVAL * jitter / 100).await;
+        let jitter_percent = (RandomState::new().hash_one(()) % 100) as u32;
+        sleep(RETRY_INTERVAL + RETRY_INTERVAL * jitter_percent / 100).await;
     }
 }

@@ -81,8 +81,9 @@ impl Signer {
         entries.chunks(MAX_ENTRIES * ENTRY).map(|part| self.sign(message.has_api, part)).collect()
     }
 
+    /// Builds one signed datagram from encoded `entries`.
     fn sign(&mut self, has_api: bool, entries: &[u8]) -> Vec<u8> {
-        // A key outlives its process, but not a reboot.
+        // A key outlives its process, but not a reboot, so the time since boot keeps its sequence numbers rising.
         self.sequence = boot_time().max(self.sequence + 1);
 
         let mut bytes = PREFIX.to_vec();

@@ -82,17 +82,18 @@ impl UdpSenders {
 }
 
 impl Runner {
+    /// Waits for a message, an answer or a deadline, and then does the group's pending work. Never returns.
     pub(super) async fn run(mut self) {
         let senders = UdpSenders::open();
         let mut checker = LinkChecker::default();
         let mut frame = [0; FRAME_LEN];
         let mut answer = [0; ANSWER_LEN];
         let mut next_review = Duration::ZERO;
-        let mut needs_review = true;
+        let mut is_review_postponed = true;
 
         loop {
             let mut wake = self.next_deadline(&checker);
-            if needs_review {
+            if is_review_postponed {
                 wake = wake.min(next_review);
             }
 
@@ -120,8 +121,9 @@ impl Runner {
             self.poll_group(&mut checker, &senders, now).await;
             self.search_links(&mut checker).await;
 
-            needs_review = now < next_review;
-            if !needs_review {
+            // Every event calls for a review, but one that comes too soon after the last is postponed.
+            is_review_postponed = now < next_review;
+            if !is_review_postponed {
                 next_review = self.review();
             }
         }
@@ -149,7 +151,7 @@ impl Runner {
         self.run_checks(checker, now, requests).await;
     }
 
-    /// Returns the earliest time of the next review.
+    /// Updates the probed nodes, the dead links and the conflicts. Returns the earliest time of the next review.
     fn review(&mut self) -> Duration {
         let start = now();
         self.monitor();
@@ -195,6 +197,7 @@ impl Runner {
         }
     }
 
+    /// Passes an ARP or neighbour discovery frame to the checks. One from another host shows that the link works.
     fn handle_link_frame(&mut self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
         if !self.shared.interfaces.borrow().contains(&interface) {
             return;
@@ -276,6 +279,7 @@ impl Runner {
         all.values().filter(|link| used.contains(&link.index)).cloned().collect()
     }
 
+    /// Starts the requested link checks, advances the running ones, and reports those that have finished.
     async fn run_checks(
         &mut self,
         checker: &mut LinkChecker,
@@ -365,7 +369,8 @@ impl Runner {
         samples
     }
 
-    /// False only where the MAC addresses of all nodes are known.
+    /// Whether `mac`, which has answered for `address` on `link`, may belong to a node of the cluster. False only where
+    /// the MAC addresses of all nodes are known.
     fn may_be_node(&self, config: &Config, mac: Mac, address: &IpAddr, link: u32) -> bool {
         let hops = self.connections.hops.borrow();
         let mut has_peer_on_link = false;
@@ -386,13 +391,16 @@ impl Runner {
 
         let is_alone = self.nodes.is_some() && config.remote_peers.is_empty();
         let knows_peers = has_peer_on_link || is_alone;
-        if !knows_peers || !config.features.agentless_nodes.is_empty() {
+        let knows_all_nodes = knows_peers && config.features.agentless_nodes.is_empty();
+        if !knows_all_nodes {
             return true;
         }
 
+        // Whichever node owns an address with a macvlan answers with the macvlan's MAC address.
         config.vips.macvlan(address).is_some_and(|macvlan| Mac(macvlan.mac) == mac)
     }
 
+    /// Reports the addresses of the contested Leases to the agent, after [`YIELD_TIME`].
     fn report_conflicts(&self) {
         let leases = self.shared.group.with(Group::take_contested);
         if leases.is_empty() {

@@ -20,9 +20,10 @@ use crate::view::{DeadLinks, Hop};
 const LINGER_TIME: Duration = rounds(2.0);
 
 impl Runner {
+    /// Requests probes of the nodes that the group monitors, or did until [`LINGER_TIME`] ago.
     pub(super) fn monitor(&mut self) {
         let now = now();
-        self.monitored.retain(|_, wanted| now < *wanted + LINGER_TIME);
+        self.monitored.retain(|_, requested_at| now < *requested_at + LINGER_TIME);
         for node in self.shared.group.with(|group| group.monitored()) {
             self.monitored.insert(node, now);
         }
@@ -34,7 +35,7 @@ impl Runner {
         }
     }
 
-    /// A node that the group has not asked for `now` is probed only if it has several links.
+    /// The addresses to probe. A node that the group has not asked for `now` is probed only if it has several links.
     fn monitored_addresses(&self, now: Duration) -> BTreeSet<IpAddr> {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
@@ -51,6 +52,7 @@ impl Runner {
         addresses
     }
 
+    /// Passes the probe result for each agent's primary address to the group.
     pub(super) fn read_liveness(&self) {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
@@ -73,9 +75,9 @@ impl Runner {
         let primary = primary_address(&agent.card, &config);
         let link = link.or_else(|| self.link_to(&primary?));
 
-        let on_link =
+        let address_on_link =
             link.and_then(|link| self.addresses_by_link(node, &agent.card, &config).remove(&link));
-        if let Some(sender) = on_link.or(primary) {
+        if let Some(sender) = address_on_link.or(primary) {
             self.connections.messages.send_modify(|times| {
                 times.insert(sender, Instant::now());
             });
@@ -108,7 +110,9 @@ impl Runner {
         }
     }
 
+    /// Decides which ports have failed, and logs and publishes the verdict if it has changed.
     pub(super) fn judge_links(&mut self) {
+        // The link watch is moved out for a moment, because the closure below borrows `self`.
         let mut watch = std::mem::take(&mut self.link_watch);
         let links = self.shared.interfaces.borrow().clone();
         let directory = self.shared.directory();
