@@ -86,6 +86,7 @@ fn decode(frame: &CapturedFrame) -> Summary {
     Summary { text: "undecodable frame".to_owned(), ..Summary::default() }
 }
 
+/// Describes a packet's headers in one line, and collects the addresses and ports that a filter can match.
 fn summarize(packet: &LaxSlicedPacket<'_>) -> Option<Summary> {
     let (from, to, payload): (IpAddr, IpAddr, _) = match packet.net.as_ref()? {
         LaxNetSlice::Ipv4(ip) => {
@@ -114,6 +115,7 @@ fn summarize(packet: &LaxSlicedPacket<'_>) -> Option<Summary> {
         }
         Some(TransportSlice::Icmpv4(icmp)) => format!("icmp {from} > {to} type {}", icmp.type_u8()),
         Some(TransportSlice::Icmpv6(icmp)) => {
+            // The target lets a filter for a VIP match the neighbour discovery for it.
             if DISCOVERY.contains(&icmp.type_u8())
                 && let Some(target) = icmp.payload().first_chunk::<16>()
             {

@@ -20,11 +20,13 @@ pub(crate) fn header() -> Vec<u8> {
     [section, block(INTERFACE_DESCRIPTION, &[LINKTYPE_ETHERNET, SNAP_LENGTH as u32], &[])].concat()
 }
 
-/// `time` is since the Unix epoch.
+/// An enhanced packet block with a comment. `time` is since the Unix epoch.
 pub(crate) fn packet(time: Duration, frame: &CapturedFrame, comment: &str) -> Vec<u8> {
     let micros = time.as_micros() as u64;
     let data = super::bytes(frame);
-    let fields = [0, (micros >> 32) as u32, micros as u32, data.len() as u32, frame.length];
+    let interface_id = 0;
+    let fields =
+        [interface_id, (micros >> 32) as u32, micros as u32, data.len() as u32, frame.length];
 
     let mut rest = data.to_vec();
     rest.resize(rest.len().next_multiple_of(4), 0);

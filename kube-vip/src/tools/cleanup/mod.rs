@@ -77,7 +77,7 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     Ok(cleaned)
 }
 
-/// Fails with [`Running`] if the instance's agent runs.
+/// Takes the instance's lock. Fails with [`Running`] if its agent runs.
 fn lock_stopped_instance(run_dir: &Path, instance: &str) -> anyhow::Result<InstanceLock> {
     let lock = InstanceLock::acquire(run_dir, instance).map_err(|error| match error {
         LockError::InstanceTaken { holder, .. } => {
@@ -95,6 +95,7 @@ fn lock_stopped_instance(run_dir: &Path, instance: &str) -> anyhow::Result<Insta
     Ok(lock)
 }
 
+/// Removes the instance's eBPF objects, and then the clsact qdiscs that they leave behind.
 async fn remove_programs(instance: &str, links: &Links, cleaned: &mut Cleaned) {
     let report = dataplane::remove_left(instance, links.keys());
     cleaned.removed.extend(report.removed);

@@ -42,12 +42,14 @@ pub(crate) async fn run(
             }
         }
 
+        // The API server is gone. If the agent still runs, the wait begins again.
         let result = super::run(run_dir, instance).await;
         if !is_running(&result) {
             return result;
         }
     }
 
+    // This Pod is being deleted, so the agent should exit soon.
     let deadline = Instant::now() + STANDBY_GRACE_PERIOD;
     loop {
         let result = super::run(run_dir, instance).await;

@@ -30,6 +30,7 @@ const API_TIMEOUT: Duration = Duration::from_secs(4);
 /// API group and resource.
 const LEASES: (&str, &str) = ("coordination.k8s.io", "leases");
 
+/// Checks the cluster through its API. An unreachable server or a missing permission hides all other findings.
 pub(super) async fn check(
     manager: &Manager,
     access: &Access,
@@ -47,8 +48,9 @@ pub(super) async fn check(
     }
 
     let mut found = Vec::new();
-    let is_left_to_go = manager.control_plane.is_none() && TakenLeases::of(config).services;
-    if !is_left_to_go {
+    let is_other_balancers_lease =
+        manager.control_plane.is_none() && TakenLeases::of(config).services;
+    if !is_other_balancers_lease {
         found.extend(vacant_leases(&client, &leases, is_running).await?);
     }
     found.extend(nodes_with_vip(&client, manager).await?);
@@ -86,6 +88,7 @@ fn api_unreachable(
         .error_if(is_needed)
 }
 
+/// One finding for all permissions that the agent needs and these credentials lack.
 async fn missing_permissions(
     client: &Client,
     manager: &Manager,
@@ -153,6 +156,7 @@ async fn nodes_with_vip(client: &Client, manager: &Manager) -> Result<Vec<Condit
     Ok(found)
 }
 
+/// Finds other load balancers that write the status of Services which this agent serves.
 async fn other_status_writers(
     client: &Client,
     services: &Services,
@@ -308,6 +312,7 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
         }
     }
 
+    // Clients then have no valid name for the VIP at all.
     if found.len() == names.len() && !has_alias {
         for finding in &mut found {
             finding.severity = Severity::Error;
@@ -318,6 +323,7 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
 
 /// Whether the certificate has a DNS name beyond those that installers always add. Clients may reach the VIP by it.
 fn presents_alias(error: &TlsError, host: &str) -> bool {
+    // Other errors do not list the certificate's names, so an alias cannot be ruled out.
     let TlsError::InvalidCertificate(NotValidForNameContext { presented, .. }) = error else {
         return true;
     };

@@ -24,6 +24,8 @@ use crate::view::Mac;
 
 /// The steps on a backend's host, in the order in which they are probed.
 const HOST_STEPS: [&str; 5] = ["forwarding", "route", "listener", "firewall", "reply path"];
+const FORWARDING: usize = 0;
+const ROUTE: usize = 1;
 const LISTENER: usize = 2;
 const FIREWALL: usize = 3;
 const REPLY: usize = 4;
@@ -97,6 +99,7 @@ fn proxy_steps(status: &Status, proxy: &ProxyStatus) -> Vec<Step> {
 }
 
 impl Examination {
+    /// Has the agents probe the ports' backends, probes those that no agent can, and asks the link for peers' VIPs.
     async fn run(
         subject: &Subject,
         running: &Running,
@@ -188,6 +191,7 @@ impl Examination {
         steps
     }
 
+    /// The steps for a VIP: whether it has an owner, and if so, whether it is announced.
     fn address_steps(
         &self,
         subject: &Subject,
@@ -212,6 +216,7 @@ impl Examination {
         vec![step(&address, "owner", owner), step(&address, name, announcement)]
     }
 
+    /// Whether clients can find a VIP, by its route or by ARP or NDP. A conflict on the link takes precedence.
     fn announcement(
         &self,
         subject: &Subject,
@@ -249,6 +254,7 @@ impl Examination {
         }
     }
 
+    /// The steps for one port, from the verdicts on its backends and from their health checks.
     fn port_steps(&self, running: &Running, status: &Status, port: Port) -> Vec<Step> {
         let mut results = PortResults::default();
         for backend in self.inputs.backends(port).into_values() {
@@ -274,6 +280,7 @@ impl Examination {
         results.into_steps(port)
     }
 
+    /// Lists a backend under each step that it has passed, and its finding under the step that it has reached.
     fn add_verdict(
         &self,
         results: &mut PortResults,
@@ -283,9 +290,8 @@ impl Examination {
     ) {
         let mut label = self.label(port, backend);
         let reached = progress(port, backend, verdict);
-        let first = if backend.route == Route::Proxy { FIREWALL } else { 0 };
-
-        for (step, passed) in results.passed.iter_mut().enumerate().take(reached).skip(first) {
+        let first_step = if backend.route == Route::Proxy { FIREWALL } else { FORWARDING };
+        for (step, passed) in results.passed.iter_mut().enumerate().take(reached).skip(first_step) {
             if step == REPLY && matches!(verdict, Verdict::OnLinkOnly(_)) {
                 label += " (to the link only)";
             }
@@ -303,6 +309,7 @@ impl Examination {
     /// Adds a backend for which no agent has a verdict.
     fn add_remote_probe(&self, results: &mut PortResults, port: Port, backend: &Backend) {
         let label = self.label(port, backend);
+        // An entry means that this host has probed the backend, and holds a finding if that has failed.
         match self.remote.get(&(port, backend.address)) {
             Some(Some(finding)) => {
                 results.outcomes[LISTENER].push(Outcome::Finding(finding.clone()));
@@ -327,6 +334,7 @@ impl Examination {
 }
 
 impl PortResults {
+    /// For each of [`HOST_STEPS`], one step for all backends that have passed it, and one for each other outcome.
     fn into_steps(self, port: Port) -> Vec<Step> {
         let Self { passed, mut outcomes, unprobed, untraced } = self;
         if !unprobed.is_empty() {
@@ -401,8 +409,8 @@ fn progress(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
         Verdict::OnLinkOnly(_) => HOST_STEPS.len(),
         Verdict::Restricted(fault) | Verdict::NeedsProxy(fault) | Verdict::Fails(fault) => {
             match fault {
-                Fault::NotForwarding(_) | Fault::NoProxy => 0,
-                Fault::NoRoute | Fault::NoRouteTo(_) => 1,
+                Fault::NotForwarding(_) | Fault::NoProxy => FORWARDING,
+                Fault::NoRoute | Fault::NoRouteTo(_) => ROUTE,
                 Fault::Refused | Fault::Silent => LISTENER,
                 Fault::Firewall(rule) if rule.packets == Packets::Replies => REPLY,
                 Fault::NoDefaultRoute
@@ -433,6 +441,7 @@ fn no_answer(subject: &Subject, address: IpAddr) -> Condition {
     )
 }
 
+/// The finding for a port without a ready backend. It is only a note if another frontend of that name has one.
 fn no_backend(inputs: &Inputs, port: Port) -> Option<Condition> {
     let frontend = inputs.frontends.get(&port.key())?;
     if is_served(frontend) {

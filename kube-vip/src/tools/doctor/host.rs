@@ -18,6 +18,7 @@ use crate::view::Link;
 /// The device to which kube-proxy in IPVS mode adds the addresses of all Services.
 const IPVS_DEVICE: &str = "kube-ipvs0";
 
+/// Checks the links, sysctls, mounts and offloads of this host.
 pub(super) fn settings(subject: &Subject) -> Vec<Condition> {
     let config = &subject.config;
     let mut found = links::conditions(config, &subject.links);
@@ -66,7 +67,9 @@ fn missing_mounts(config: &Config) -> Vec<Condition> {
     found
 }
 
-/// No client asks the link for an address outside its networks, unless the router has a route for it.
+/// The finding for a VIP outside the networks of its interface.
+///
+/// No client asks the link for such an address, unless the router has a route for it.
 pub(super) fn outside_network(
     Subject { config, links, .. }: &Subject,
     address: IpAddr,
@@ -97,6 +100,8 @@ pub(super) fn outside_network(
     })
 }
 
+/// Finds uplinks with fraglist GRO.
+///
 /// With fraglist GRO each datagram keeps its own headers, and the balancer sees only the first.
 fn merged_datagrams(subject: &Subject) -> Vec<Condition> {
     let devices = subject.config.interfaces().flat_map(|name| offloads::with_lower_devices(name));
@@ -113,6 +118,8 @@ fn merged_datagrams(subject: &Subject) -> Vec<Condition> {
     found
 }
 
+/// The finding for a bridge uplink whose tagged frames pass through netfilter.
+///
 /// The program on a bridge's ports relies on `br_netfilter` skipping tagged frames.
 fn filtered_tags(subject: &Subject) -> Option<Condition> {
     let (name, ..) = uplinks(subject).find(|(_, link, _)| link.kind == "bridge")?;
@@ -129,6 +136,7 @@ fn filtered_tags(subject: &Subject) -> Option<Condition> {
     })
 }
 
+/// The finding for kube-proxy in IPVS mode without `strictARP`.
 fn strict_arp(subject: &Subject) -> Option<Condition> {
     let (manager, _) = subject.kubernetes.as_ref()?;
     let applies = manager.services.is_some()
@@ -174,19 +182,26 @@ pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Conditi
     Ok(found)
 }
 
+/// Notes the uplinks at whose ingress other programs run, as clsact filters or through TCX.
 pub(super) fn foreign_tc(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let mut found = Vec::new();
     for (name, link, hook) in uplinks(subject) {
-        let filters =
-            tc_filters::list(link.index, true)?.iter().filter(|filter| !filter.is_kube_vip).count();
+        let is_ingress = true;
+        let foreign_filters = tc_filters::list(link.index, is_ingress)?
+            .iter()
+            .filter(|filter| !filter.is_kube_vip)
+            .count();
         // Without bpffs, the agent's own link is not pinned.
-        let ours = Pins::attached_programs(TCX_INGRESS, link.index)
+        let own_links = Pins::attached_programs(TCX_INGRESS, link.index)
             .len()
             .max((hook == XdpMode::Tc).into());
         // Kernels before 6.6 have no TCX.
-        let links = tcx_programs(link.index, true).unwrap_or_default().len().saturating_sub(ours);
+        let foreign_links = tcx_programs(link.index, is_ingress)
+            .unwrap_or_default()
+            .len()
+            .saturating_sub(own_links);
 
-        let foreign = filters + links;
+        let foreign = foreign_filters + foreign_links;
         if foreign > 0 {
             let condition = Code::ForeignProgram.condition(
                 name,

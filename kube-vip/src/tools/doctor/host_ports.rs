@@ -10,6 +10,7 @@ use crate::connections::{Inputs, Port, trace_servers};
 use crate::linux::socket_table::tcp_listeners;
 use crate::status::{Condition, Severity};
 
+/// Traces connections to this host's servers at the unbalanced VIPs that it owns, and reports what stops them.
 pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let Some(running) = &subject.running else { return Ok(Vec::new()) };
     let config = &subject.config;
@@ -29,13 +30,13 @@ pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
 
     let mut found = Vec::new();
     for of_vip in results.chunk_by(|(one, _), (next, _)| one.ip() == next.ip()) {
-        let is_unreachable = of_vip.iter().all(|(_, finding)| finding.is_some());
+        let are_all_blocked = of_vip.iter().all(|(_, finding)| finding.is_some());
         for (address, finding) in of_vip {
             let Some(finding) = finding else { continue };
 
             // A server that listens at every address may not be meant for the VIP's clients.
-            let is_selected = is_unreachable || listeners.contains(address);
-            let severity = if is_selected { finding.severity } else { Severity::Note };
+            let affects_clients = are_all_blocked || listeners.contains(address);
+            let severity = if affects_clients { finding.severity } else { Severity::Note };
             found.push(Condition { severity, ..finding.clone() });
         }
     }

@@ -30,6 +30,7 @@ pub(in crate::tools) async fn check(
     Ok(findings)
 }
 
+/// What kube-vip would do differently with MetalLB's objects in `namespace`.
 async fn differences(client: &Client, namespace: &str, access: &Access) -> Result<Vec<Condition>> {
     let nodes = list(client, "/api/v1/nodes", Query::All).await?;
 
@@ -47,6 +48,7 @@ async fn differences(client: &Client, namespace: &str, access: &Access) -> Resul
     Ok(findings)
 }
 
+/// Finds the addresses of a node that lie in a pool, and that Services could no longer use.
 fn node_addresses(policy: &Policy, node: &Value) -> Vec<Condition> {
     let mut findings = Vec::new();
     for entry in items(&node["status"]["addresses"]) {
@@ -67,6 +69,7 @@ fn node_addresses(policy: &Policy, node: &Value) -> Vec<Condition> {
     findings
 }
 
+/// The finding for a `BGPPeer` CRD whose conversion webhook has no endpoints.
 async fn dead_conversion_webhook(client: &Client) -> Result<Option<Condition>> {
     let crd =
         list(client, CRDS, Query::Name("bgppeers.metallb.io")).await?.pop().unwrap_or_default();

@@ -16,6 +16,7 @@ use crate::sources::firewall::{self, helper_reason};
 use crate::status::condition::announce_only_command;
 use crate::status::{Code, Condition, HOST, Topic};
 
+/// Finds the NetworkPolicies, traffic distributions and firewall rules that would work differently.
 pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Condition>> {
     // Another check reports an API server that does not answer.
     let Ok(client) = client(access).await else { return Ok(Vec::new()) };

@@ -62,6 +62,7 @@ fn targets(config: &Config) -> Vec<IpAddr> {
     peers.filter_map(|peer| peer.addresses.first().copied()).take(MAX_TARGETS).collect()
 }
 
+/// The largest size up to `mtu` at which `address` answers an echo request; `None` if it answers none.
 async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
     let target = SocketAddr::new(address, 0);
     let v4 = address.is_ipv4();
@@ -105,10 +106,12 @@ fn request(v4: bool, size: u16) -> Vec<u8> {
     message
 }
 
+/// The size of the request that a packet answers; `None` unless it is a reply to this check.
 fn answered_size(v4: bool, packet: &[u8]) -> Option<u16> {
     let echo = if v4 {
         // Only IPv4 raw sockets deliver the IP header.
-        let message = packet.get(usize::from(packet.first()? & 0xf) * 4..)?;
+        let ip_header_length = usize::from(packet.first()? & 0xf) * 4;
+        let message = packet.get(ip_header_length..)?;
         let (header, _) = Icmpv4Header::from_slice(message).ok()?;
         let Icmpv4Type::EchoReply(echo) = header.icmp_type else { return None };
         echo

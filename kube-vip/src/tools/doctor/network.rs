@@ -84,6 +84,8 @@ pub(super) fn segment(subject: &Subject, vip: IpAddr) -> Option<Segment> {
     Segment::of(vip, subject.links.get(interface)?)
 }
 
+/// Connects to the port of each peer in a quorum election.
+///
 /// A refused connection proves that the port is reachable, even if the peer's agent is not running yet.
 pub(super) async fn peer_ports(subject: &Subject) -> Vec<Condition> {
     if !matches!(subject.config.election, Election::Quorum(_)) {
@@ -106,6 +108,7 @@ pub(super) async fn peer_ports(subject: &Subject) -> Vec<Condition> {
     found
 }
 
+/// Connects to a peer, and names the most specific cause if it cannot be reached.
 async fn peer_port(subject: &Subject, peer: &Peer) -> Option<Condition> {
     let Peer { id, port, .. } = peer;
     let address = *peer.socket_addresses().first()?;

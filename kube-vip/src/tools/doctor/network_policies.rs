@@ -51,6 +51,7 @@ impl NetworkPolicies {
         Ok(items(&service["spec"]["ports"]).find_map(|port| self.judge_port(&policies, port)))
     }
 
+    /// The name of a policy that admits nodes to a Service's port; `None` if none does, or if one admits everyone.
     fn judge_port<'a>(&self, policies: &[&'a Value], port: &Value) -> Option<&'a str> {
         let mut found = None;
         for policy in policies {
@@ -58,7 +59,9 @@ impl NetworkPolicies {
                 let blocks: Vec<IpNet> = items(&rule["from"])
                     .filter_map(|peer| network(&peer["ipBlock"]["cidr"]))
                     .collect();
-                if rule["from"].is_null() || blocks.iter().any(|block| block.prefix_len() == 0) {
+                let admits_everyone =
+                    rule["from"].is_null() || blocks.iter().any(|block| block.prefix_len() == 0);
+                if admits_everyone {
                     return None;
                 }
                 if blocks.iter().any(|block| self.has_node(block)) {
@@ -87,7 +90,7 @@ async fn pod_labels(client: &Client, service: &Value) -> Result<Option<Value>> {
     }))
 }
 
-/// A named port may be any.
+/// Whether an ingress rule may apply to a Service's port. A named port may be any.
 fn may_cover(rule: &Value, port: &Value) -> bool {
     let mut entries = items(&rule["ports"]).filter(|entry| entry["protocol"] == port["protocol"]);
     rule["ports"].is_null()

@@ -77,6 +77,8 @@ impl Packet {
     /// Builds an Ethernet frame addressed to `own`. Checksums are zero, because the eBPF programs only update them
     /// incrementally.
     pub fn frame(&self, own: Mac) -> Vec<u8> {
+        const TTL: u8 = 64;
+
         let transport = self.transport();
         let length = transport.len() as u16;
         let protocol = self.flow().protocol;
@@ -85,9 +87,10 @@ impl Packet {
         match (self.client.ip(), self.destination.ip()) {
             (IpAddr::V4(client), IpAddr::V4(destination)) => {
                 frame.extend(IPV4);
+                // Version 4, and a header of five words.
                 frame.extend([0x45, 0]);
                 frame.extend((20 + length).to_be_bytes());
-                frame.extend([0, 0, 0, 0, 64, protocol, 0, 0]);
+                frame.extend([0, 0, 0, 0, TTL, protocol, 0, 0]);
                 frame.extend(client.octets());
                 frame.extend(destination.octets());
             }
@@ -95,7 +98,7 @@ impl Packet {
                 frame.extend(IPV6);
                 frame.extend([0x60, 0, 0, 0]);
                 frame.extend(length.to_be_bytes());
-                frame.extend([protocol, 64]);
+                frame.extend([protocol, TTL]);
                 frame.extend(v6(client));
                 frame.extend(v6(destination));
             }
@@ -105,11 +108,14 @@ impl Packet {
         frame
     }
 
+    /// The shortest header of the packet's protocol: the ports and the fields that follow them, or an echo request.
     fn transport(&self) -> Vec<u8> {
         const SYN: u8 = 2;
         const ACK: u8 = 16;
         const INIT: u8 = 1;
         const DATA: u8 = 0;
+        const ECHO4: u8 = 8;
+        const ECHO6: u8 = 128;
 
         let ports = [self.client.port(), self.destination.port()].map(u16::to_be_bytes).concat();
         let rest: &[u8] = match (self.protocol, self.goes_on) {
@@ -118,8 +124,10 @@ impl Packet {
             (Protocol::Udp, _) => &[0, 8, 0, 0],
             (Protocol::Sctp, false) => &[0, 0, 0, 0, 0, 0, 0, 0, INIT, 0, 0, 4],
             (Protocol::Sctp, true) => &[0, 0, 0, 0, 0, 0, 0, 0, DATA, 0, 0, 4],
-            (Protocol::Icmp, _) if self.client.is_ipv4() => return vec![8, 0, 0, 0, 0, 0, 0, 0],
-            (Protocol::Icmp, _) => return vec![128, 0, 0, 0, 0, 0, 0, 0],
+            (Protocol::Icmp, _) if self.client.is_ipv4() => {
+                return vec![ECHO4, 0, 0, 0, 0, 0, 0, 0];
+            }
+            (Protocol::Icmp, _) => return vec![ECHO6, 0, 0, 0, 0, 0, 0, 0],
         };
         [&ports[..], rest].concat()
     }

@@ -31,21 +31,24 @@ pub fn explain(
     );
 
     let vip = status.vips.iter().find(|vip| vip.address == packet.destination.ip());
-    let first = status.uplinks.first().map(|uplink| &uplink.name);
-    let interface = vip.map(|vip| &vip.interface).or(first).context("the agent has no uplink")?;
+    let first_uplink = status.uplinks.first().map(|uplink| &uplink.name);
+    let interface =
+        vip.map(|vip| &vip.interface).or(first_uplink).context("the agent has no uplink")?;
     let index = if_nametoindex(interface.as_str()).with_context(|| {
         format!(
             "interface {interface} not found: run this command in the agent's network namespace"
         )
     })?;
-    let own = live.own_mac(index)?;
-    let own = own.with_context(|| format!("no eBPF program is attached to {interface} yet"))?;
+    let own_mac = live.own_mac(index)?;
+    let own_mac =
+        own_mac.with_context(|| format!("no eBPF program is attached to {interface} yet"))?;
 
     let known = live.known(&flow)?;
     let chosen = live.chosen(&flow)?;
+    // An established connection is simulated by a later packet instead of its first.
     let goes_on = known.is_some_and(|known| !matches!(known, FlowRecord::HalfOpen(_)));
     let packet = Packet { goes_on, ..packet };
-    let outcome = dry_run.run(&packet.frame(own), &flow, index)?;
+    let outcome = dry_run.run(&packet.frame(own_mac), &flow, index)?;
 
     let names = Names { packet, status, live: dry_run.live() };
     Ok(Explanation {
@@ -132,6 +135,7 @@ impl Names<'_> {
             let client = (seen.source != client).then_some(seen.source);
             return Ok(Decision::Delivered { backend: seen.destination, client });
         }
+        // The frame goes back to the simulated client.
         if seen.to == SENDER {
             return Ok(Decision::Answered);
         }

@@ -148,6 +148,7 @@ impl Explanation {
         })
     }
 
+    /// Describes how the backend's replies reach the client, if that is known.
     fn replies(&self) -> Option<String> {
         let vip = self.destination;
         match &self.way {
@@ -168,6 +169,7 @@ impl Explanation {
     }
 }
 
+/// Describes the slot and its backend. `is_virtual` says that the destination is a VIP.
 fn slot(frontend: &Frontend, destination: SocketAddr, is_virtual: bool) -> String {
     let affinity = if frontend.stays { " (session affinity)" } else { "" };
     let slot = frontend.slot;

@@ -86,6 +86,7 @@ async fn kube_proxy_config(subject: &Subject<'_>) -> Result<Value> {
     Ok(serde_saphyr::from_str(text(&map["data"]["config.conf"])).unwrap_or_default())
 }
 
+/// The name of the cluster's service proxy, with its mode if that is known; `None` if none is recognised.
 async fn service_proxy(
     subject: &Subject<'_>,
     proxy_config: &Value,
@@ -141,6 +142,7 @@ fn kernel_version(release: &str) -> Option<(u32, u32)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
+/// The finding for a namespace whose Pod Security level would refuse the agents.
 fn pod_security(subject: &Subject<'_>) -> Option<Condition> {
     const LABEL: &str = "pod-security.kubernetes.io/enforce";
 

@@ -57,6 +57,7 @@ impl Subject<'_> {
     }
 }
 
+/// Reads the cluster, and reports what installing `proposal` would do to it.
 pub(crate) async fn examine(mut proposal: Proposal, server: &Access) -> Result<Report> {
     // An agent would take this from its service account.
     let namespace = proposal.namespace().to_owned();
@@ -81,7 +82,8 @@ pub(crate) async fn examine(mut proposal: Proposal, server: &Access) -> Result<R
     objects::check(&subject, &mut report).await?;
     environment::check(&subject, &mut report).await?;
     if let Some(namespace) = &subject.rules.metallb {
-        report.findings.extend(doctor::metallb::check(namespace, server, false).await?);
+        let is_running = false;
+        report.findings.extend(doctor::metallb::check(namespace, server, is_running).await?);
     }
 
     report.findings.sort();

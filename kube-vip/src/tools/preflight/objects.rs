@@ -14,6 +14,7 @@ use crate::status::Condition;
 
 const RENAME: &str = "give this installation a name of its own with --installation";
 
+/// Reports conflicts with other agents' DaemonSets, and what applying would do to each object of the manifest.
 pub(super) async fn check(subject: &Subject<'_>, report: &mut Report) -> Result<()> {
     let own_name = name_of(subject.proposal.document("DaemonSet"));
     let own = agent_container(subject.proposal.document("DaemonSet")).and_then(agent_settings);
@@ -59,6 +60,7 @@ fn collection(document: &Value) -> String {
     }
 }
 
+/// Whether applying the document would leave the existing object as it is.
 fn is_applied(document: &Value, existing: &Value) -> bool {
     // The items of a list have no kind.
     let mut fields = document.as_object().into_iter().flatten();
@@ -68,6 +70,8 @@ fn is_applied(document: &Value, existing: &Value) -> bool {
         })
 }
 
+/// Whether `actual` has all values of `wanted`.
+///
 /// The API server adds defaults, so an unchanged object has more fields than its manifest.
 fn is_subset(wanted: &Value, actual: &Value) -> bool {
     match wanted {
@@ -109,6 +113,7 @@ fn foreign_object(document: &Value, existing: &Value, is_upgrade: bool) -> Optio
     }
 
     let keys = lost.join(", ");
+    // `--pool` writes such keys, so these are pools of an earlier installation.
     if lost.iter().all(|key| key.starts_with("pool-")) {
         let message = format!("{object} may lose its keys {keys}");
         return Some(conflict(&object, message, "pass all pools with --pool").error_if(false));

@@ -40,6 +40,7 @@ pub(super) fn check_reserved(policy: &Policy, address: IpAddr, report: &mut Repo
     }
 }
 
+/// Reports pool addresses that another load balancer's Services use, and pools that overlap another allocator's.
 pub(super) async fn check(
     subject: &Subject<'_>,
     policy: &Policy,
@@ -94,6 +95,7 @@ async fn other_pools(subject: &Subject<'_>) -> Result<Vec<(String, Policy)>> {
                 from_ranges(ranges),
             ));
         }
+        // Both API versions serve the same objects.
         if !objects.is_empty() {
             break;
         }

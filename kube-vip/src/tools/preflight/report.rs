@@ -75,6 +75,7 @@ pub(super) enum ObjectAction {
 }
 
 impl Report {
+    /// Begins a report with the other load balancers, the class that Services need, and what cannot be checked.
     pub(super) fn new(foresight: &Foresight, manager: &Manager) -> Self {
         let mut report = Self::default();
         for presence in &foresight.balancers {

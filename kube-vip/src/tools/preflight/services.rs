@@ -20,6 +20,7 @@ use crate::status::Code;
 use crate::tools::doctor::migration::blocking_policy;
 use crate::tools::doctor::network_policies::NetworkPolicies;
 
+/// Adds each Service to the report with what the agents would do to it, and the findings about that.
 pub(super) async fn check(
     subject: &Subject<'_>,
     foresight: &Foresight,
@@ -66,6 +67,7 @@ pub(super) async fn check(
     check_network_policies(subject, foresight, &ours, report).await
 }
 
+/// Why the agents would not serve a Service; `None` if it would be theirs.
 fn reason_to_leave(subject: &Subject<'_>, foresight: &Foresight, name: &Name) -> Option<String> {
     let Some(service) = foresight.services.get(name) else {
         return Some("it is outside svc_namespace".to_owned());
@@ -94,6 +96,7 @@ fn reason_to_leave(subject: &Subject<'_>, foresight: &Foresight, name: &Name) ->
     None
 }
 
+/// Whether the agents would serve or refuse one of their Services, with its address or the reason.
 fn outcome(
     name: &Name,
     service: &Service,
@@ -121,6 +124,7 @@ fn outcome(
     }
 }
 
+/// Reports a Service that would lose one of its addresses, unless the new ones are not known yet.
 fn warn_of_renumbering(name: &Name, old: &[IpAddr], new: &[IpAddr], report: &mut Report) {
     let is_leased = new.is_empty() || new.iter().any(IpAddr::is_unspecified);
     if is_leased || old.iter().all(|address| new.contains(address)) {
@@ -134,6 +138,8 @@ fn warn_of_renumbering(name: &Name, old: &[IpAddr], new: &[IpAddr], report: &mut
     ));
 }
 
+/// Reports the NetworkPolicies that would block clients once the Pods see their addresses.
+///
 /// A policy is harmful if it would lock out the clients of a Service that works now.
 async fn check_network_policies(
     subject: &Subject<'_>,

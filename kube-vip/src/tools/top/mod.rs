@@ -207,6 +207,7 @@ impl Rate {
         }
     }
 
+    /// The texts for the [`COLUMNS`] of its table.
     pub(crate) fn cells(&self) -> [String; 5] {
         let all_outcomes = self.handshakes_per_second.iter().chain(&self.requests_per_second);
         let mut outcomes: Vec<_> = all_outcomes.filter(|(_, rate)| **rate > 0).collect();

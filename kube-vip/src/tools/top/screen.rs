@@ -57,9 +57,11 @@ fn event_loop(
 
         if event::poll(INPUT_TIMEOUT)?
             && let Event::Key(key) = event::read()?
-            && !screen.press(key)
         {
-            return Ok(());
+            let keeps_running = screen.press(key);
+            if !keeps_running {
+                return Ok(());
+            }
         }
     }
 }
@@ -71,7 +73,7 @@ impl Screen {
             .filter(|rate| rate.name.contains(&self.filter) || rate.detail.contains(&self.filter))
     }
 
-    /// Returns false to quit.
+    /// Handles a key. Returns false to quit.
     fn press(&mut self, key: KeyEvent) -> bool {
         match key.code {
             KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return false,
@@ -104,11 +106,17 @@ impl Screen {
     fn draw(&self, frame: &mut Frame<'_>, title: &str) {
         let text = self.problem.as_deref().unwrap_or_default();
         // Wrapping at words leaves part of each line empty.
-        let lines =
+        let problem_lines =
             (text.len() * 5 / 4).div_ceil(frame.area().width.max(1).into()).clamp(1, 5) as u16;
-        let [heading, problem, tables @ .., help] =
-            Layout::vertical([Length(1), Length(lines), Fill(1), Fill(1), Fill(1), Length(1)])
-                .areas::<6>(frame.area());
+        let [heading, problem, tables @ .., help] = Layout::vertical([
+            Length(1),
+            Length(problem_lines),
+            Fill(1),
+            Fill(1),
+            Fill(1),
+            Length(1),
+        ])
+        .areas::<6>(frame.area());
 
         frame.render_widget(title.bold(), heading);
         frame.render_widget(Paragraph::new(text).red().wrap(Wrap { trim: true }), problem);
