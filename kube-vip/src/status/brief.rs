@@ -38,6 +38,7 @@ impl Brief {
         Self { status, omitted: Omitted::default() }
     }
 
+    /// Keeps all VIPs, the first Services and frontends, and a few later ones that a summary would show.
     pub(super) async fn of(LongStatus { head, vips, services, frontends }: LongStatus) -> Self {
         let vips = vips.concat().await;
 
@@ -50,6 +51,7 @@ impl Brief {
                 names_vip |= unnamed_vips.remove(address);
             }
 
+            // The Services that name a VIP form one kind, and the others one for each reason.
             if names_vip {
                 Some(String::new())
             } else {
@@ -92,6 +94,8 @@ fn is_down(backend: &BackendStatus) -> bool {
 }
 
 /// Keeps the first entries and some of each notable kind, and counts the rows of the others.
+///
+/// `kind` names the group of a notable entry, and is `None` for an ordinary one.
 async fn select<T>(
     mut parts: Parts<T>,
     rows: fn(&T) -> RowCount,

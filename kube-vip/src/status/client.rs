@@ -139,6 +139,7 @@ pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>,
     }
 }
 
+/// Fetches an instance's conditions within `scope`.
 pub(crate) fn fetch_conditions(
     dir: &Path,
     instance: &str,
@@ -172,6 +173,7 @@ pub(crate) fn fetch_steps(
     }
 }
 
+/// Sends a command to the agent of a plain host, and waits as long as that command may take.
 pub(crate) fn host_command(
     dir: &Path,
     instance: &str,

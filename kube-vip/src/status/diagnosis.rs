@@ -77,6 +77,7 @@ fn data_plane(status: &Status) -> Vec<Condition> {
         found.push(Condition { code: Code::WeakFence, ..condition });
     }
 
+    // A table counts as nearly full from 90%.
     for table in status.tables.iter().filter(|table| table.used * 10 >= table.capacity * 9) {
         let name = &table.name;
         let message = format!("{} of {} {name} are in use", table.used, table.capacity);
@@ -126,13 +127,14 @@ fn untranslated(interface: &str, reason: &str) -> Condition {
     )
 }
 
+/// The conditions of the paths to peers, and of the connections to their agents.
 fn peers(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
-    let mut unusable = BTreeSet::new();
+    let mut already_reported = BTreeSet::new();
     for peer in &status.peers {
         let id = &peer.id;
         if peer.reason.is_some() {
-            unusable.insert(id);
+            already_reported.insert(id);
         }
 
         if let Some(degraded) = &peer.degraded {
@@ -148,7 +150,7 @@ fn peers(status: &Status) -> Vec<Condition> {
     let Some(replication) = &status.replication else { return found };
     for host in &replication.hosts {
         let id = &host.id;
-        if !host.reached && !unusable.contains(id) && status.quorum.is_none() {
+        if !host.reached && !already_reported.contains(id) && status.quorum.is_none() {
             let message = format!(
                 "no connection to the agent on {id}, so its failing backends are not avoided"
             );
@@ -206,6 +208,7 @@ pub(crate) fn conflicts(status: &Status, vip: &VipStatus) -> Vec<Condition> {
     found
 }
 
+/// The condition of a VIP that should have a known owner and has none, or else the lack of a quorum that explains it.
 pub(crate) fn no_owner(status: &Status, vip: &VipStatus) -> Option<Condition> {
     // With `election: file`, hosts do not learn the owner.
     let is_elected = status.quorum.is_some() || vip.lease_name.is_some() || !status.vrrp.is_empty();
@@ -251,6 +254,7 @@ pub(crate) fn routers(status: &Status) -> Vec<Condition> {
     found
 }
 
+/// The conditions of the connection to the API server. During an outage, stale watches are not listed.
 fn outage(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     let Some(kubernetes) = &status.kubernetes else { return found };
@@ -290,9 +294,9 @@ pub(crate) fn service(service: &ServiceStatus) -> Vec<Condition> {
 
         // The condition that ends a Service's evaluation is its last.
         let is_fatal = service.addresses.is_empty() && Some(problem) == service.troubles.last();
-        let may_pass =
+        let is_transient =
             matches!(code, Code::AddressPending | Code::LeasePending | Code::NotOnThisNode);
-        if is_fatal && !may_pass && condition.severity == Severity::Warning {
+        if is_fatal && !is_transient && condition.severity == Severity::Warning {
             condition = condition.with_severity(Severity::Error);
         }
         found.push(condition);
@@ -345,6 +349,7 @@ pub(crate) fn proxy(status: &Status, proxy: &ProxyStatus) -> Vec<Condition> {
     found
 }
 
+/// The conditions of a proxy's backends that fail their health check, or that lead back to the proxy.
 fn proxied_backends(proxy: &ProxyStatus) -> Vec<Condition> {
     let mut failures = Vec::new();
     for backend in &proxy.backends {

@@ -202,6 +202,7 @@ async fn serve(socket: Arc<TcpListener>, endpoints: Endpoints, source: Source) {
     }
 }
 
+/// Serves one connection, and closes it if its first request does not come in time. Local clients see all details.
 async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idle: IdleSince) {
     let endpoints = match endpoints {
         Endpoints::Public if local_and_peer_ip(&stream).is_some_and(is_one_host) => Endpoints::All,
@@ -224,7 +225,8 @@ async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idl
         .header_read_timeout(IDLE_TIMEOUT)
         .serve_connection(TokioIo::new(stream), handle);
 
-    let silence = async {
+    // This completes only if no request has arrived in time.
+    let first_request_timeout = async {
         if timeout(FIRST_REQUEST_TIMEOUT, first_request.notified()).await.is_ok() {
             std::future::pending::<()>().await;
         }
@@ -233,7 +235,7 @@ async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idl
         served = served => if let Err(error) = served {
             tracing::debug!(%error, "HTTP connection failed");
         },
-        () = silence => tracing::debug!("timed out waiting for an HTTP request"),
+        () = first_request_timeout => tracing::debug!("timed out waiting for an HTTP request"),
     }
 }
 
@@ -258,6 +260,7 @@ const INDEX: &str = "<!doctype html><title>kube-vip</title><h1>kube-vip</h1><ul>
     <li><a href=\"/readyz\">/readyz</a> readiness</ul>\n";
 
 impl Source {
+    /// Routes a request to the page for its path, if the listener serves that.
     async fn answer<B>(&self, endpoints: Endpoints, request: &Request<B>) -> Page {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
             let mut refusal =
@@ -291,6 +294,7 @@ impl Source {
         }
     }
 
+    /// Serves the files of the status page, and the state that it polls.
     async fn status_page<B>(&self, request: &Request<B>) -> Page {
         if !ui::has_safe_host(request.headers()) {
             return text(StatusCode::FORBIDDEN, "open this page by IP address or as localhost\n");
@@ -314,6 +318,7 @@ impl Source {
         }
     }
 
+    /// Serves `/metrics`; only the public ones unless `details` is set.
     async fn metrics(&self, details: bool) -> Page {
         let Some(status) = self.query(HttpQuery::Status, STATUS_TIMEOUT).await else {
             return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);

@@ -134,9 +134,11 @@ enum MarkerOwner {
     Closed,
 }
 
+/// Finds out who listens on a marker socket, by connecting to it.
 fn marker_owner(address: &SockAddr) -> MarkerOwner {
     let client = match connect_nonblocking(address) {
         Ok(client) => client,
+        // A full backlog hides the owner, who is then assumed to be an agent.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => return MarkerOwner::Root(None),
         Err(_) => return MarkerOwner::Closed,
     };
@@ -234,6 +236,7 @@ impl Lock {
         }
     }
 
+    /// Locks the file at `path`, and writes `instance` and the PID into it. The inner error is the current holder.
     fn try_acquire(path: &Path, instance: Option<&str>) -> io::Result<Result<File, Holder>> {
         loop {
             let mut file = match (run_dir::open(path), path.parent()) {

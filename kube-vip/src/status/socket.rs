@@ -66,6 +66,7 @@ impl AgentSocket {
         }
     }
 
+    /// Binds the socket. Also returns the device and inode of its file, by which a successor's socket can be told apart.
     fn listen(dir: &Path, path: &Path) -> io::Result<(UnixListener, (u64, u64))> {
         run_dir::make(dir)?;
 
@@ -98,7 +99,8 @@ impl AgentSocket {
         .await;
     }
 
-    /// Like [`Self::serve`]; `steps` follows the connections of the named Service.
+    /// Like [`Self::serve`], with handlers for further requests: `steps` follows the connections of the named Service,
+    /// `conditions` lists those of a scope, and `host` runs a command and sends its own response.
     pub(crate) async fn serve_with_doctor<F, S, C, H>(
         &self,
         mut reply: impl FnMut(Request) -> F,
@@ -149,6 +151,7 @@ impl AgentSocket {
                 },
             }
 
+            // Reap the tasks that have finished.
             while connections.try_join_next().is_some() {}
         }
     }
@@ -208,6 +211,7 @@ async fn send_reply(mut stream: UnixStream, reply: Reply) {
     }
 }
 
+/// Like [`send_reply`], but cuts a long status down to a [`Brief`].
 async fn send_brief(mut stream: UnixStream, reply: Reply) {
     let Reply::Long(status) = reply else { return send_reply(stream, reply).await };
     let mut brief = pin!(Brief::of(*status));

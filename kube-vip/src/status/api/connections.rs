@@ -47,6 +47,8 @@ pub(crate) struct ConnectionEvents {
 
 impl ConnectionEvents {
     /// Logs changes, and returns the events that are due.
+    ///
+    /// `is_off_link` tells whether this node is outside the network of a VIP.
     pub(crate) fn due_events(
         &mut self,
         monitor: &Monitor,
@@ -90,6 +92,7 @@ impl ConnectionEvents {
             }
         }
 
+        // A reported episode outlives its failure, so that a quick relapse gets no second event.
         self.episodes.retain(|_, episode| {
             episode.last == now || (episode.has_event && now < episode.last + EPISODE_GAP)
         });
@@ -97,6 +100,7 @@ impl ConnectionEvents {
         events
     }
 
+    /// Logs the failures that are new or have changed, and those that have ended.
     fn log_changes(&mut self, messages: BTreeMap<String, String>) {
         for (name, message) in &messages {
             if self.logged.get(name) != Some(message) {
@@ -139,6 +143,7 @@ fn failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Fa
     all
 }
 
+/// The failure of a Service whose Pods on this node answer clients that never complete the handshake.
 fn lost_replies(inputs: &Inputs, port: Port, is_off_link: bool) -> Option<Failure> {
     let name = &inputs.service(port)?.name;
     let cause = if is_off_link {

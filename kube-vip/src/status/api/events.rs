@@ -57,7 +57,7 @@ impl EventState {
         let old_services = std::mem::replace(&mut self.services, services.clone());
 
         let (taken, lost) = taken_and_lost(&old_vips, vips);
-        for event in changes(&lost, &taken, leaving) {
+        for event in node_events(&lost, &taken, leaving) {
             emit(event);
         }
 
@@ -214,7 +214,8 @@ fn report_problems(
 
     for condition in &service.troubles {
         let since = known.entry(condition.clone()).or_insert(Some(now));
-        if since.is_none_or(|since| now.duration_since(since) < GRACE_PERIOD) {
+        let is_due = since.is_some_and(|since| now.duration_since(since) >= GRACE_PERIOD);
+        if !is_due {
             continue;
         }
 
@@ -225,7 +226,8 @@ fn report_problems(
             action: "Serve",
             note: condition.text.clone(),
         };
-        if emit(event) {
+        let is_reported = emit(event);
+        if is_reported {
             *since = None;
         }
     }
@@ -242,7 +244,8 @@ fn format_addresses<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> Stri
     }
 }
 
-fn changes(before: &BTreeSet<IpAddr>, now: &BTreeSet<IpAddr>, leaving: bool) -> Vec<Event> {
+/// The Node's events for the VIPs that are only in `before`, and for those that are only in `now`.
+fn node_events(before: &BTreeSet<IpAddr>, now: &BTreeSet<IpAddr>, leaving: bool) -> Vec<Event> {
     let mut events = Vec::new();
 
     let lost = format_addresses(before.difference(now));
@@ -283,7 +286,7 @@ mod tests {
     fn each_change_of_ownership_is_one_event() {
         let set = |addresses: &[&str]| addresses.iter().map(|it| it.parse().unwrap()).collect();
         let reported = |before: &[&str], now: &[&str], leaving| {
-            let events = changes(&set(before), &set(now), leaving);
+            let events = node_events(&set(before), &set(now), leaving);
             let emit = |it: Event| (it.reason, it.warning, it.note);
             events.into_iter().map(emit).collect::<Vec<_>>()
         };

@@ -29,12 +29,13 @@ impl PathEvents {
         for peer in &view.config.remote_peers {
             let before = self.degraded.get(&peer.id);
             let mut probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
-            let answers = probes.all(|probe| matches!(probe, Probe::Answered(_)));
+            let peer_answers = probes.all(|probe| matches!(probe, Probe::Answered(_)));
 
-            let mut current = plan::path_degradation(view, peer, true)
-                .or_else(|| plan::path_degradation(view, peer, false));
+            let mut current = [true, false]
+                .into_iter()
+                .find_map(|is_ipv4| plan::path_degradation(view, peer, is_ipv4));
             // Keep a path degraded while its peer is down.
-            if current.is_none() && !answers {
+            if current.is_none() && !peer_answers {
                 current = before.cloned();
             }
 
@@ -52,6 +53,7 @@ impl PathEvents {
         self.update(degraded, now)
     }
 
+    /// Stores the degraded paths. Returns an event once an unreported one, or the recovery of all, has lasted [`SETTLE`].
     fn update(&mut self, degraded: BTreeMap<String, String>, now: Instant) -> Option<Event> {
         self.degraded = degraded;
 

@@ -13,6 +13,7 @@ impl Condition {
         conditions.sort();
         conditions.dedup();
 
+        // Conditions are numbered within their code, so that the first of every code precedes the second of any.
         let mut occurrences = BTreeMap::new();
         let mut by_topic = BTreeMap::<_, Vec<_>>::new();
         for condition in conditions {

@@ -63,6 +63,7 @@ impl Owners {
                 known.owner = vip.owner;
             }
 
+            // Only the owner has a grant, so a new epoch is a takeover by this host.
             let epoch = vip.grant.map(|grant| grant.epoch);
             if epoch.is_some() && epoch != known.epoch {
                 known.changes.takeovers += 1;

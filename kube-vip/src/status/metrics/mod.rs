@@ -87,6 +87,7 @@ impl Page {
         self.put::<0, &str>(metric, [([], value)])
     }
 
+    /// Registers a metric with its series, unless this page must not show it.
     fn put_series<L: AsRef<str>>(
         &self,
         metric: Definition,

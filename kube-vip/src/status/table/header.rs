@@ -188,6 +188,7 @@ fn replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
     let mut hosts: Vec<_> = progress.hosts.iter().collect();
     let mut others = None;
     if hosts.len() > MAX_HOSTS && !style.wide {
+        // List the unreachable hosts first, and then the slowest.
         hosts.sort_by_key(|host| (host.reached, Reverse(host.lag_ms)));
         let rest = hosts.split_off(MAX_HOSTS);
         let unreachable = rest.iter().filter(|host| !host.reached).count();

@@ -24,6 +24,8 @@ pub fn render(status: &Status, style: Style) -> String {
     render_brief(status, Omitted::default(), None, &ServerReport::default(), style)
 }
 
+/// Like [`render`], for a status from which the agent has left out the `omitted` rows.
+///
 /// `conditions` are those behind the status's warnings, which are only texts.
 pub(crate) fn render_brief(
     status: &Status,
@@ -247,6 +249,7 @@ fn text_or_dash(text: &str) -> Cell {
     Cell::plain(if text.is_empty() { "-" } else { text })
 }
 
+/// Renders a row for each frontend, followed by an indented row for each of its backends.
 fn frontends(
     out: &mut String,
     status: &Status,
