@@ -5,29 +5,30 @@ use std::ffi::OsString;
 
 use crate::settings::takes_next;
 
-/// Moves manager flags that precede the subcommand to the end.
+/// Moves manager flags that precede the subcommand to the end, and adds the subcommand that kube-keepalived-vip's
+/// flags imply.
 pub(super) fn arrange(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut words = words.into_iter();
     let mut arranged: Vec<OsString> = words.next().into_iter().collect();
 
-    let mut early = Vec::new();
+    let mut leading_flags = Vec::new();
     while let Some(word) = words.next() {
         let Some(takes_next) = word.to_str().and_then(takes_next) else {
+            // The first word that is no manager flag ends the search.
             arranged.push(word);
             break;
         };
-        early.push(word);
+        leading_flags.push(word);
         if takes_next {
-            early.extend(words.next());
+            leading_flags.extend(words.next());
         }
     }
 
     arranged.extend(words);
-    arranged.extend(early);
+    arranged.extend(leading_flags);
 
-    if arranged.get(1).is_some_and(|word| starts_with(word, "-"))
-        && arranged.iter().any(|word| starts_with(word, "--services-configmap"))
-    {
+    let lacks_subcommand = arranged.get(1).is_some_and(|word| starts_with(word, "-"));
+    if lacks_subcommand && arranged.iter().any(|word| starts_with(word, "--services-configmap")) {
         arranged.insert(1, "keepalived-vip".into());
     }
     arranged

@@ -74,9 +74,11 @@ impl CaptureCommand {
         output::stream(|out| runtime::run(self.capture(&instance, out)))
     }
 
+    /// Writes matching packets to `out` until the count or the time is reached, or until SIGINT.
     async fn capture(&self, instance: &str, out: &mut dyn Write) -> Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut capture = Capture::start(instance, self.addresses.first().copied())?;
+        // The programs stamp packets with the time since boot.
         let booted = UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()
@@ -110,7 +112,7 @@ impl CaptureCommand {
         Ok(())
     }
 
-    /// Returns `None` if the packet does not match.
+    /// Formats a packet as a pcapng block or a line of text. Returns `None` if it does not match the filter.
     fn format(&self, packet: &CapturedPacket, time: Duration) -> Option<Vec<u8>> {
         let decoded = Decoded::new(packet);
         if !decoded.matches(&self.addresses, self.port) {

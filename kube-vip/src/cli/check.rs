@@ -110,6 +110,8 @@ fn ensure_no_problems(problems: Vec<String>) -> anyhow::Result<()> {
     Err(output::print_all_but_last(problems.into_iter().map(anyhow::Error::msg)))
 }
 
+/// A notice for each configured interface that this machine lacks.
+///
 /// A missing interface is no error, because manifests are usually checked on another machine.
 fn missing_interfaces(settings: &Settings) -> impl Iterator<Item = String> {
     ["vip_interface", "vip_servicesinterface"].into_iter().filter_map(|setting| {
@@ -125,6 +127,8 @@ fn missing_interfaces(settings: &Settings) -> impl Iterator<Item = String> {
     })
 }
 
+/// The file's notices, and one for each backend name that does not resolve.
+///
 /// A name that does not resolve is no error, since the agent goes on trying.
 fn file_notices(config: &Config) -> Vec<String> {
     let mut names = BTreeSet::new();
@@ -141,6 +145,7 @@ fn file_notices(config: &Config) -> Vec<String> {
     notices
 }
 
+/// Checks a plain host's file, prints the result, and fails if there is a problem.
 fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
     let mut given = Overrides::default();
     given.add_variables(|name| std::env::var(name).ok());
@@ -157,6 +162,7 @@ fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
             notices.extend(warnings);
             Vec::new()
         }
+        // A `ConfigError` can hold several problems, which are listed one by one.
         Err(Ok(error)) => error
             .problems()
             .iter()

@@ -85,6 +85,8 @@ impl Cleanup {
     }
 }
 
+/// Fails if the environment sets a deadline for this cleanup, and it has passed.
+///
 /// A Pod of an interrupted `kube-vip uninstall` may start much later, while a new installation's agent restarts.
 fn check_expiry() -> anyhow::Result<()> {
     let Ok(text) = std::env::var(EXPIRY_VARIABLE) else { return Ok(()) };
@@ -101,6 +103,7 @@ fn check_expiry() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Lists what was removed and what has failed. `others` are the instances with state that were not selected.
 fn text<'a>(all: &[Cleaned], others: impl Iterator<Item = &'a String>) -> String {
     let mut text = String::new();
     for Cleaned { instance, removed, failed } in all {

@@ -44,10 +44,12 @@ impl CommandHelper {
     }
 }
 
+/// Listens on the helper's socket for ever, and runs each requested command that the configuration lists.
 async fn serve(origin: Origin, config: Config) -> Result<()> {
     let path = std::env::var(SOCKET_VARIABLE).context(SOCKET_VARIABLE)?;
     let _ = std::fs::remove_file(&path);
 
+    // Only the owner may connect to the socket. Commands then get the usual umask.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let listener =
         UnixListener::bind(&path).with_context(|| format!("failed to listen on {path}"))?;
@@ -89,11 +91,13 @@ fn authorize(command: &Command, versions: &mut Vec<Config>, origin: &Origin) -> 
     }
 }
 
+/// Whether the file lists the command, or a VRRP group would run it as a notification.
 fn is_configured_command(config: &Config, command: &Command) -> bool {
     if config.commands().any(|configured| configured == command) {
         return true;
     }
 
+    // A notification's last argument may be the current priority, which the file does not determine.
     let priority = command.arguments.last().and_then(|argument| argument.parse().ok()).unwrap_or(0);
     let groups = config.election.vrrp_groups();
     [State::Master, State::Backup, State::Fault, State::Stop].into_iter().any(|state| {

@@ -74,6 +74,7 @@ impl Report {
 }
 
 impl Doctor {
+    /// Follows the named Service, or else asks the running agents. Given settings, or no agent, it runs the checks itself.
     pub(super) fn run(self) -> Result<()> {
         let dir = crate::linux::run_dir();
         if let Some(name) = &self.target {
@@ -81,19 +82,21 @@ impl Doctor {
         }
 
         let mut findings = Vec::new();
-        let mut is_examined = false;
+        let mut skips_local_checks = false;
         if self.file.is_none() && self.flags.0.is_empty() {
             for result in fetch_all_findings(&dir, &self.instance.names(&dir)) {
                 // An agent that is absent or still starting answers at once, which leaves time for the local checks.
-                is_examined |=
-                    !matches!(result, Err(RequestError::NoAgent { .. } | RequestError::Refused(_)));
+                let is_absent_or_starting =
+                    matches!(result, Err(RequestError::NoAgent { .. } | RequestError::Refused(_)));
+                skips_local_checks |= !is_absent_or_starting;
                 findings.extend(result.unwrap_or_else(|error| vec![unavailable(&error)]));
             }
             let settings = settings::load(&self.flags);
-            is_examined |= !settings.is_on("cp_enable") && !settings.is_on("svc_enable");
+            let has_manager_settings = settings.is_on("cp_enable") || settings.is_on("svc_enable");
+            skips_local_checks |= !has_manager_settings;
         }
 
-        if !is_examined {
+        if !skips_local_checks {
             match runtime::run(self.examine_settings()) {
                 Ok(more) => findings.extend(more),
                 Err(error) => findings.push(Code::InvalidConfiguration.condition(

@@ -92,6 +92,7 @@ pub(super) fn wait_until_drained(dir: &Path, instance: &str, host: &str) -> anyh
     Ok(())
 }
 
+/// Whether `host` has given up all VIPs and routes, and each VRRP group has another master or is in fault.
 fn is_drained(status: &Status, host: &str) -> bool {
     let has_assigned_vips = status.quorum.as_ref().is_some_and(|quorum| {
         quorum.hosts.iter().any(|member| member.id == host && !member.assigned.is_empty())

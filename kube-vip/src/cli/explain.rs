@@ -57,12 +57,13 @@ impl Explain {
         let packet = match by_address {
             Some(packet) => packet,
             None => {
-                let v4 = endpoint(protocol, &client)?.is_ipv4();
-                let destination = service_destination(&status.services, &vip, protocol, v4)?;
+                let is_ipv4 = endpoint(protocol, &client)?.is_ipv4();
+                let destination = service_destination(&status.services, &vip, protocol, is_ipv4)?;
                 packet(protocol, &client, &destination)?
             }
         };
 
+        // An unknown address may be that of a Service which is not served. Its problem is then the answer.
         if status.vips.iter().all(|vip| vip.address != packet.destination.ip()) {
             let address = packet.destination.ip().to_string();
             for service in status.services.iter().filter(|service| mentions(service, &address)) {

@@ -14,6 +14,7 @@ use crate::text::read_file;
 /// More than the importer accepts, so that it reports the excess.
 const MAX_MATCHES: usize = 1024;
 
+/// Prints the converted file and its differences, and fails if using it would break the service.
 pub(super) fn run(
     paths: &[PathBuf],
     flags: &Overrides,

@@ -145,6 +145,7 @@ impl KeepalivedVip {
         runtime::run(agent::run_keepalived_vip(manager, options))
     }
 
+    /// The flags of `kube-vip manager` that correspond to these.
     fn manager_flags(&self) -> settings::Flags {
         let flags = [
             ("arp", "true".to_owned()),

@@ -85,6 +85,7 @@ impl Move {
     }
 }
 
+/// Orders the move and polls until `host` owns the VIP. Without VRRP the order is repeated, since it can get lost.
 fn move_and_wait(dir: &Path, instance: &str, vip: IpAddr, host: &str) -> anyhow::Result<()> {
     order_move(dir, instance, vip, host)?;
     let started = Instant::now();

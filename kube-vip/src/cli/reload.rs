@@ -101,6 +101,7 @@ fn ask_for_restart(reason: &str) -> ! {
 }
 
 impl Agent {
+    /// The selected instance. With `--pid`, waits until that process answers on its socket.
     fn instance(&self, dir: &Path) -> Result<String> {
         let Some(pid) = self.pid else { return Ok(self.instance.name(dir)) };
         let deadline = Instant::now() + START_TIMEOUT;

@@ -41,16 +41,17 @@ enum Action {
 
 impl Sample {
     pub(super) fn run(&self) -> anyhow::Result<()> {
+        let has_file = false;
         match &self.action {
             Action::Config { from, kernel, flags } if !from.is_empty() => {
                 let mut given = Overrides::default();
-                flags.add_to(&mut given, false);
+                flags.add_to(&mut given, has_file);
                 import::run(from, &given, *kernel)
             }
             Action::Config { flags, .. } if flags.is_empty() => output::print(SAMPLE),
             Action::Config { flags, .. } => {
                 let mut given = Overrides::default();
-                flags.clone().or_sample().add_to(&mut given, false);
+                flags.clone().or_sample().add_to(&mut given, has_file);
                 output::print(given.render()?)
             }
             Action::Manifest => {

@@ -39,6 +39,7 @@ impl SecretCommand {
     }
 }
 
+/// Creates the file with `secret`, or with `renew` puts it before the file's only secret.
 fn write(path: &Path, secret: Secret, renew: bool) -> anyhow::Result<()> {
     let shown = path.display();
     let text = if renew {

@@ -128,6 +128,7 @@ fn set_mode(instance: &str, filter: &ServerFilter, mode: ServerMode) -> Result<S
     Ok(select(report, filter))
 }
 
+/// Polls until the selected servers have no open connections. `timeout` is in seconds.
 fn wait(instance: &str, filter: &ServerFilter, timeout: Option<u32>) -> Result<ServerReport> {
     let started = Instant::now();
     let mut report = select(request(instance, HostCommand::Servers)?, filter);

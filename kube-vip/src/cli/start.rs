@@ -78,6 +78,7 @@ impl Start {
         result
     }
 
+    /// Runs the agent. `predecessor` is the agent that this one replaces in an upgrade.
     fn run_after(self, predecessor: Option<Link>) -> anyhow::Result<()> {
         if let Some(flags) = self.manager(|name| std::env::var(name).ok()) {
             let settings = settings::load(&flags);
@@ -96,6 +97,7 @@ impl Start {
         drop_privileges(&config);
 
         match runtime::run(agent::run_upgradable(origin, config, self.keep_on_exit, predecessor))? {
+            // A successor has taken over, and this process still has connections to finish.
             Some(replaced) => runtime::run(replaced.run()),
             None => Ok(()),
         }

@@ -104,6 +104,7 @@ impl StatusCommand {
         Ok(WithServers { status, report: (!report.servers.is_empty()).then_some(report) })
     }
 
+    /// Fetches one instance's status, and renders it as tables.
     fn render(&self, dir: &Path, instance: &str, style: Style) -> Result<String, RequestError> {
         let brief = match (self.output, self.service.as_deref()) {
             (Format::Table, None) => status::fetch_brief(dir, instance)?,

@@ -81,6 +81,7 @@ impl Uninstall {
             .with_context(|| format!("failed to uninstall {namespace}/{daemonset}"))
     }
 
+    /// Removes the DaemonSet, or what an earlier one has left, and reports the nodes that were not cleaned.
     async fn uninstall(&self) -> Result<()> {
         let Self { namespace, daemonset, .. } = self;
         let cluster = Cluster::connect().await?;
@@ -107,6 +108,7 @@ impl Uninstall {
         self.report(&failures)
     }
 
+    /// Runs as Helm's pre-delete hook: removes the agents, or only starts standby Pods if Helm may need their VIP.
     async fn prepare_for_helm(&self, cluster: &Cluster, agents: DaemonSet) -> Result<Failures> {
         // A tool that applies rendered templates runs the hook when it installs.
         if agents.helm_release() != self.helm_hook.as_deref() {
@@ -126,6 +128,7 @@ impl Uninstall {
         Ok(failures)
     }
 
+    /// Deletes the DaemonSet, or waits for another tool to do so, and then cleans up the nodes.
     async fn remove(&self, cluster: &Cluster, agents: DaemonSet) -> Result<Failures> {
         let targets = [agents.target().clone()];
         agents.check_image(self.deadline()).await?;
@@ -137,16 +140,16 @@ impl Uninstall {
         }
 
         let removal = Removal::begin(cluster, &targets).await?;
-        let mut without_standby = None;
+        let mut nodes_without_standby = None;
         if agents.may_hold_control_plane() {
-            without_standby = Some(self.start_standby_pods(&agents).await?);
+            nodes_without_standby = Some(self.start_standby_pods(&agents).await?);
         }
 
         agents.delete(Instant::now()).await?;
         output::print(format!("deleted the DaemonSet {}\n", self.daemonset))?;
 
         let result = self.clean(removal, &targets).await;
-        if let Some(failures) = without_standby
+        if let Some(failures) = nodes_without_standby
             && let Err(error) = &result
             && let Some(UninstallError::Unreachable { .. }) = error.downcast_ref()
         {
@@ -159,6 +162,7 @@ impl Uninstall {
         result
     }
 
+    /// Cleans up after a DaemonSet that is already gone.
     async fn resume(&self, cluster: &Cluster) -> Result<Failures> {
         let Self { namespace, daemonset, .. } = self;
         let overrides = self.overrides();
@@ -178,12 +182,14 @@ impl Uninstall {
         Ok(failures)
     }
 
+    /// Starts Pods that can clean up without the API server, and returns the nodes that have none.
     async fn start_standby_pods(&self, agents: &DaemonSet) -> Result<Failures> {
         output::print("starting standby Pods, in case the API server's address goes away\n")?;
         let nodes = agents.start_standby_pods(self.deadline()).await?;
         Ok(nodes.into_iter().map(|node| (node, "it runs no standby Pod".to_owned())).collect())
     }
 
+    /// Cleans up each target's nodes and prints the progress. Returns the nodes where that has failed.
     async fn clean(&self, removal: Removal<'_>, targets: &[Target]) -> Result<Failures> {
         let mut failures = Failures::new();
         for target in targets {
@@ -218,6 +224,7 @@ impl Uninstall {
         Ok(failures)
     }
 
+    /// Lists the nodes that were not cleaned, and fails unless this is a Helm hook.
     fn report(&self, failures: &Failures) -> Result<()> {
         if failures.is_empty() {
             return Ok(());

@@ -67,6 +67,7 @@ impl Cluster {
         self.namespace.as_deref().unwrap_or("kube-system")
     }
 
+    /// Lists the agents' Pods; only a sample of [`MAX_AGENTS`] without `--all`.
     pub(super) fn agents(&self) -> Result<Vec<Agent>> {
         let selector = format!("--selector={}", self.selector.as_deref().unwrap_or_default());
         let pods = self
@@ -119,6 +120,7 @@ impl Cluster {
         })
     }
 
+    /// Asks the agents in parallel. An error becomes a finding, but Pods of Go kube-vip only if there are no others.
     fn collect<T: Send>(
         &self,
         agents: &[Agent],
@@ -172,7 +174,7 @@ impl Cluster {
         self.kubectl(&line)
     }
 
-    /// Returns the output. `doctor` has answered even if it exits with an error.
+    /// Runs kubectl and returns its output. `doctor` has answered even if it exits with an error.
     fn kubectl(&self, words: &[&str]) -> Result<String> {
         let mut command = Command::new("kubectl");
         command.arg(format!("--namespace={}", self.namespace()));
@@ -225,7 +227,9 @@ fn wait_with_timeout(child: Child) -> Result<Output> {
 fn sample(agents: Vec<Agent>) -> Vec<Agent> {
     let (mut others, mut chosen): (Vec<_>, Vec<_>) =
         agents.into_iter().partition(|agent| agent.is_ready);
-    others.extend(chosen.drain(chosen.len().min(MAX_AGENTS / 2)..));
+    // `chosen` starts with all unready agents, and returns those beyond its half.
+    let unready_count = chosen.len().min(MAX_AGENTS / 2);
+    others.extend(chosen.drain(unready_count..));
     others.sort_by(|a, b| a.label.cmp(&b.label));
 
     let room = MAX_AGENTS - chosen.len();
@@ -234,6 +238,7 @@ fn sample(agents: Vec<Agent>) -> Vec<Agent> {
     chosen
 }
 
+/// The agent in a Pod; `None` unless the Pod uses the host's network and has a kube-vip container.
 fn agent(pod: &Value) -> Option<Agent> {
     if pod["spec"]["hostNetwork"] != true {
         return None;

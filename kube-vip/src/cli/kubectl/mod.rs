@@ -135,6 +135,7 @@ impl Plugin {
         self.print(&text, &Value::Null, failures)
     }
 
+    /// Prints `text` or the JSON of `agents`, with the findings. Fails if there are any.
     fn print(&self, text: &str, agents: &Value, findings: Vec<Condition>) -> Result<()> {
         let findings = Condition::rank(findings);
         output::print(match self.output {

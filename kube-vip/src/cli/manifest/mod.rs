@@ -209,6 +209,7 @@ impl Install {
         self.resolve_with(settings::load)
     }
 
+    /// Like [`Self::resolve`]. `load` resolves flags to effective settings.
     fn resolve_with(
         self,
         load: impl Fn(&Flags) -> Settings,
@@ -242,9 +243,11 @@ impl Install {
         Ok((settings, documents))
     }
 
+    /// The arguments of `--pool`, by name.
     fn pools(&self) -> anyhow::Result<BTreeMap<String, String>> {
         let mut pools = BTreeMap::new();
         for argument in &self.pool {
+            // After a colon, the `=` belongs to a definition in YAML.
             let named = argument.split_once('=').filter(|(name, _)| !name.contains(':'));
             let (name, text) = named.unwrap_or(("default", argument));
             let is_new = pools.insert(name.to_owned(), text.to_owned()).is_none();
