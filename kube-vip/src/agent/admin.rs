@@ -75,7 +75,9 @@ impl Admin {
 
         let configured = servers(config);
         let is_configured = |balancer: &str, server| configured.contains(&(balancer, server));
-        if self.retain_servers(|balancer, server, _| is_configured(balancer, server)) {
+        let has_removed =
+            self.retain_servers(|balancer, server, _| is_configured(balancer, server));
+        if has_removed {
             self.save();
         }
 
@@ -87,7 +89,7 @@ impl Admin {
         }
     }
 
-    /// Returns whether any was removed.
+    /// Keeps only the saved servers for which `is_kept` is true. Returns whether any was removed.
     fn retain_servers(&mut self, is_kept: impl Fn(&str, SocketAddr, ServerMode) -> bool) -> bool {
         let mut has_removed = false;
         self.saved.servers.retain(|balancer, servers| {
@@ -124,6 +126,7 @@ pub(super) fn servers(config: &Config) -> Vec<(&str, SocketAddr)> {
     all
 }
 
+/// Gives `server` the weight 0 in the load balancer `name`. With session affinity, a drained one keeps its clients.
 fn take_out(config: &mut Config, name: &str, server: SocketAddr, mode: ServerMode) {
     for balancer in config.http_balancers.iter_mut().filter(|balancer| balancer.name == name) {
         for backend in balancer.backends.iter_mut().filter(|backend| backend.address == server) {

@@ -7,6 +7,7 @@ use super::state::{Agent, State};
 use crate::status::history::conflicts::Claim;
 
 impl Agent {
+    /// Passes another host's claim to a VIP to the election, and treats it as a conflict unless it is expected.
     pub(super) async fn handle_claim(&mut self, claim: Claim) {
         if let Some(member) = self.election.member() {
             member.hear(&claim);
@@ -30,6 +31,7 @@ impl Agent {
     }
 }
 
+/// Whether a claim is an address conflict, rather than the announcement of a legitimate owner.
 fn is_conflict(state: &State, claim: &Claim) -> bool {
     let Claim { address, mac, by: protocol, .. } = *claim;
 
@@ -55,6 +57,7 @@ fn is_conflict(state: &State, claim: &Claim) -> bool {
     !is_vrrp_backup
 }
 
+/// Reports an address conflict. The owner also defends the VIP, unless the claim is a member's.
 fn handle_conflict(state: &mut State, claim: Claim) {
     let Claim { address, mac, .. } = claim;
     warn!(
@@ -68,7 +71,8 @@ fn handle_conflict(state: &mut State, claim: Claim) {
     let is_owner =
         state.desired.dataplane.vips.get(&address).is_some_and(|vip| vip.grant.is_some());
     let must_not_defend = !is_owner || state.member_at(mac).is_some();
-    if state.conflicts.note(claim, must_not_defend, Instant::now()) {
+    let should_defend = state.conflicts.note(claim, must_not_defend, Instant::now());
+    if should_defend {
         info!(%address, %mac, "defending the VIP with an announcement (RFC 5227 §2.4)");
         state.drivers.defend(address);
     }

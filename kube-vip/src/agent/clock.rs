@@ -24,8 +24,8 @@ pub(super) async fn advance(
     stalled: Arc<Notify>,
 ) {
     while heartbeat.changed().await.is_ok() {
-        let result = clock_writer.lock().await.set();
-        match result {
+        let had_stalled = clock_writer.lock().await.set();
+        match had_stalled {
             Ok(true) => stalled.notify_one(),
             Ok(false) => {}
             Err(error) => error!(%error, "failed to write the CLOCK map"),

@@ -81,6 +81,7 @@ impl Configs {
             &mut self.locks,
         )?;
 
+        // An address with an interface of its own must be pruned again when the interfaces change.
         for address in self.requested.vips.differences(&new.vips) {
             self.needs_recheck |= new.vips.get(address).is_some_and(|vip| vip.interface.is_some());
         }
@@ -98,7 +99,8 @@ impl Agent {
             Ok(Change::Ports(changed)) => return self.apply_endpoint_changes(state, changed),
             Ok(Change::All(config, ports)) => {
                 self.set_next_ports(state, &ports);
-                if !self.apply_incrementally(state, &config) {
+                let is_applied = self.apply_incrementally(state, &config);
+                if !is_applied {
                     self.configure(state, *config);
                 }
             }
@@ -148,7 +150,7 @@ impl Agent {
         true
     }
 
-    /// Sets the Service ports for the next plan.
+    /// Sets the Service ports for the next plan, and requests the next hops that their backends still lack.
     fn set_next_ports(&mut self, state: &State, ports: &ServicePorts) {
         let before = self.configs.next_ports.replace(ports.clone());
         let before = before.as_ref().unwrap_or(&state.view.ports);
@@ -184,6 +186,7 @@ impl Agent {
         let links = without_held_vips(links, &state.desired.addresses);
         let is_kubernetes = state.cluster.is_some();
 
+        // The configuration is saved for a retry in case it is refused. `accept` clears it on success.
         let may_fit_later = !is_kubernetes || check_host(&requested, &links).is_err();
         self.configs.deferred = may_fit_later.then(|| requested.clone());
 

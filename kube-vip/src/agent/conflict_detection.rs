@@ -51,6 +51,7 @@ impl ConflictDetector {
         update(&self.targets, targets);
     }
 
+    /// The VIPs that still need conflict detection, each with the network segment on which to probe.
     fn addresses_to_probe(&self, config: &Config, links: &Links) -> BTreeMap<IpAddr, Segment> {
         // The Kubernetes source has already probed Service addresses.
         let service_vips: HashSet<&IpAddr> =
@@ -88,6 +89,7 @@ impl ConflictDetector {
         is_verified: impl Fn(&IpAddr) -> Option<bool>,
     ) {
         for vip in self.unverified() {
+            // `own_epoch` is `None` if another host owns the VIP. One without an owner needs no decision yet.
             let own_epoch = match roles.get(&vip) {
                 Some(VipRole::Owner { epoch }) => Some(*epoch),
                 Some(VipRole::Follower { owner: Some(_) }) => None,
@@ -105,10 +107,11 @@ impl ConflictDetector {
             }
 
             roles.insert(vip, VipRole::Follower { owner: None });
-            if let Some(ProbeResult::Somebody(mac)) = result
-                && self.conflicts.insert(vip, mac) != Some(mac)
-            {
-                error!("{}", conflict_message(vip, mac));
+            if let Some(ProbeResult::Somebody(mac)) = result {
+                let previous_mac = self.conflicts.insert(vip, mac);
+                if previous_mac != Some(mac) {
+                    error!("{}", conflict_message(vip, mac));
+                }
             }
         }
     }

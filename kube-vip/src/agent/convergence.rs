@@ -39,6 +39,7 @@ impl Convergence {
         let since = self.waits_since.take().unwrap_or(now);
         let has_timed_out = now >= since + CONVERGENCE_TIMEOUT;
 
+        // The timeout runs only while there are routes to hold back.
         if !had_routes {
             self.is_converged = is_complete;
         } else if is_complete || has_timed_out {

@@ -99,6 +99,7 @@ fn ports(snapshot: &Snapshot, status: &Status) -> Vec<Port> {
     inputs.all_ports().filter(|port| names.contains(inputs.name(*port))).collect()
 }
 
+/// Probes the path of the named Service or load balancer, and returns the result of each step.
 async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
     let snapshot = reader.read(Some(name)).await;
     let status = select(&snapshot, name)?;
@@ -110,6 +111,7 @@ async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
     let running = subject.running.as_ref().context("the agent is not running")?;
     let (examination, duplicates) = Examination::of(&subject, running, ports).await?;
 
+    // The probes have taken time, so the steps use a fresh status.
     let snapshot = reader.read(Some(name)).await;
     let status = select(&snapshot, name)?;
     let mut steps = examination.steps(&subject, running, &status, &duplicates);
@@ -147,6 +149,7 @@ pub(super) async fn conditions(reader: Reader, scope: Scope) -> ConditionsRespon
     ConditionsResponse::Conditions(conditions)
 }
 
+/// Examines this host for a configuration file, without a running agent.
 pub(crate) async fn file(mut config: Config) -> Result<Vec<Condition>> {
     let mut found = Vec::new();
     if let Err(error) = check_file(config.clone()).await {

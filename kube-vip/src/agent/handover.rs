@@ -38,8 +38,9 @@ impl Handover {
         let all_moved =
             roles.iter().all(|role| matches!(role, Some(VipRole::Follower { owner: Some(_) })));
 
-        let pause = if all_moved { OFFER_TIME } else { RETRY_INTERVAL };
-        if self.offered.is_some_and(|time| time + pause <= now) {
+        // The addresses are offered for `OFFER_TIME`. If the peers did not take all, the next offer comes much later.
+        let next_offer_after = if all_moved { OFFER_TIME } else { RETRY_INTERVAL };
+        if self.offered.is_some_and(|time| time + next_offer_after <= now) {
             self.offered = None;
         }
         if owns_any {

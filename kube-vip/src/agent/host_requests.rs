@@ -40,6 +40,7 @@ pub(super) async fn reply(
     responder.send(&response).await;
 }
 
+/// Sets the mode of the servers that match `filter`, and returns the server report once that is applied.
 async fn set_mode(
     reader: &Reader,
     filter: &ServerFilter,
@@ -67,6 +68,7 @@ async fn set_mode(
     Ok(HostResponse::Servers(server_report(reader).await))
 }
 
+/// Makes the agent read its file again, waits until that is applied, and returns any resulting error.
 async fn reload(reader: &Reader) -> Result<HostResponse> {
     let state = reader.state.lock().await;
     ensure!(
@@ -121,7 +123,7 @@ pub(super) fn steer(state: &mut State, command: &AdminCommand) -> Result<()> {
     Ok(())
 }
 
-/// `None` if the VIP is already there.
+/// The order that makes this host move `vip` to `host`; `None` if the VIP is already there.
 fn order_for_move(state: &State, vip: IpAddr, host: &str) -> Result<Option<Order>> {
     let group = state.vrrp.iter().find(|group| group.vips.contains(&vip));
     let group = group.with_context(|| format!("{vip} is in no VRRP group"))?;
@@ -142,6 +144,7 @@ fn order_for_move(state: &State, vip: IpAddr, host: &str) -> Result<Option<Order
         "unknown host {}: give its address, or run this on that host",
         quote(host)
     );
+    // A master that yields cannot choose its successor, so there must be no third host.
     ensure!(is_master && peers.len() <= 1, "VRRP carries no commands; run this on {host}");
     Ok(Some(Order::Yield))
 }

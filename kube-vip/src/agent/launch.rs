@@ -38,6 +38,7 @@ pub(crate) async fn run_upgradable(
     run_on_host(origin, config, keep_on_exit, lineage).await
 }
 
+/// Runs a witness or a full agent for the file. Returns what is left of the agent if an upgrade has ended it.
 async fn run_on_host(
     origin: Origin,
     config: Config,
@@ -97,6 +98,7 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
 
     // A bind error is reported later, by `start::run`.
     let socket = AgentSocket::bind(&run_dir(), &instance).await.ok();
+    // `Ok(None)` means that the agent ends before it has started.
     let setup = tokio::select! {
         setup = join_and_preload(&manager, options, &mut preload) => setup.map(Some),
         _ = signals.end() => Ok(None),
@@ -114,6 +116,7 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
     result
 }
 
+/// Joins the cluster, and meanwhile loads the eBPF programs if the smallest maps will do.
 async fn join_and_preload(
     manager: &Manager,
     options: ManagerOptions,

@@ -31,13 +31,15 @@ pub(super) struct LocalConnections {
 }
 
 impl LocalConnections {
-    /// To be called for every plan, because a port may be delegated only briefly.
+    /// Notes the ports that have returned from the service proxy. To be called for every plan, because a port may be
+    /// delegated only briefly.
     pub(super) fn record(&mut self, dataplane: &DataPlane) {
         let before = std::mem::replace(&mut self.frontends, dataplane.frontends.clone());
         for change in before.changes(&dataplane.frontends) {
             let was_delegated = change.old.is_some_and(|old| old.delegated.is_some());
             if was_delegated && change.new.is_some_and(|new| new.delegated.is_none()) {
                 self.proxied.insert(*change.key);
+                // A running scan does not cover this port, so a new one must start.
                 self.scan = None;
                 self.next_scan = None;
             }
@@ -51,6 +53,7 @@ impl LocalConnections {
         &self.proxied | &ports_with_udp_clients(dataplane)
     }
 
+    /// Forgets the ports for which a finished conntrack scan found no connection, and starts the next scan when due.
     fn poll_scan(&mut self) {
         let finished = self.scan.take_if(|scan| scan.is_finished());
         if let Some(scan) = finished
@@ -75,7 +78,7 @@ fn is_held(dataplane: &DataPlane, address: &IpAddr) -> bool {
     dataplane.vips.get(address).is_some_and(|vip| vip.held)
 }
 
-/// A UDP socket on the owner has the VIP as its source address.
+/// The UDP ports of the held VIPs that have a client on this host. Its socket has the VIP as its source address.
 fn ports_with_udp_clients(dataplane: &DataPlane) -> Ports {
     let mut ports = Ports::new();
     for port @ (address, _, protocol) in dataplane.frontends.keys() {
@@ -97,7 +100,8 @@ fn ports_in_conntrack(ports: &Ports) -> Ports {
     let result = Filter::open().and_then(|filter| {
         filter.connections(|connection| {
             let target = connection.target;
-            if connection.is_closed || connection.server == target {
+            let is_translated = connection.server != target;
+            if connection.is_closed || !is_translated {
                 return;
             }
 

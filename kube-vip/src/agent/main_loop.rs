@@ -63,7 +63,7 @@ impl Agent {
         let mut tick = beat::interval(TICK);
         let mut resync = interval(RESYNC);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut due = None;
+        let mut next_plan_at = None;
         let connections = self.state.lock().await.connections.clone();
 
         loop {
@@ -113,7 +113,7 @@ impl Agent {
                     true
                 }
 
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => true,
+                () = sleep_until(next_plan_at.unwrap_or_else(Instant::now)), if next_plan_at.is_some() => true,
                 _ = resync.tick() => {
                     self.is_audit_due = true;
                     self.retry_deferred().await;
@@ -130,9 +130,10 @@ impl Agent {
             self.last_iteration = LoopIteration::since(start);
 
             if has_succeeded {
-                due = self.changes_in().await.map(|time| Instant::now() + time.min(RESYNC));
+                next_plan_at =
+                    self.changes_in().await.map(|time| Instant::now() + time.min(RESYNC));
             } else {
-                due = None;
+                next_plan_at = None;
                 resync.reset_after(RETRY);
             }
             self.record_heartbeat();
@@ -201,6 +202,7 @@ impl Agent {
         self.peers.tick(state, &self.sources)
     }
 
+    /// Updates this host's priority and move costs, and runs the election's housekeeping.
     async fn tick_election(&mut self) {
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_priority(&state, &state.view);

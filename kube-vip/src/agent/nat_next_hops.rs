@@ -59,6 +59,7 @@ async fn track_clients(
     while !reported.is_empty() {
         while let Ok(client) = moved.try_recv() {
             reported.insert(client, Instant::now());
+            // A new report means that the client's flows must be written again, even with the same path.
             written.remove(&client);
         }
         reported.retain(|_, time| time.elapsed() < VERIFY_PERIOD);
@@ -82,6 +83,7 @@ async fn write(records: Arc<Records>, paths: ReturnPaths) {
     }
 }
 
+/// The return path of each client whose next hop is resolved.
 fn return_paths(hops: &Hops, links: &Links) -> ReturnPaths {
     let mut paths = ReturnPaths::new();
     for (client, hop) in hops {

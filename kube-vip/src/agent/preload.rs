@@ -35,7 +35,7 @@ impl Preload {
         let balances = balances_services(manager)
             || control_plane.is_some_and(|plane| plane.balancer.is_some());
 
-        // The uplink is not known yet.
+        // The uplink is not known yet, so expect XDP if any interface would use it.
         let links = links::snapshot().await.unwrap_or_default();
         let mut hooks =
             links.keys().map(|name| likely_hook(XdpMode::Auto, balances, [name], &links));

@@ -86,7 +86,8 @@ pub(super) fn prune_incrementally(
     Some(config)
 }
 
-/// `active` with the Services of `new`. Returns `None` if the change touches the control plane or anything pruned.
+/// Returns `active`, which is `old` after pruning, with the Services of `new`. Returns `None` if the change touches
+/// the control plane or anything pruned.
 fn with_changed_services(
     old: &Config,
     active: &Config,
@@ -96,7 +97,8 @@ fn with_changed_services(
     let mut config = active.clone();
     let mut service_vips = BTreeSet::new();
     for change in old.services.changes(&new.services) {
-        if active.services.get(change.key) != change.old {
+        let was_pruned = active.services.get(change.key) != change.old;
+        if was_pruned {
             return None;
         }
         service_vips.extend(change.values().flat_map(|service| &service.vips));
@@ -106,6 +108,7 @@ fn with_changed_services(
     for vip in service_vips.iter().chain(changed_vips) {
         let was_pruned = old.vips.contains(vip) && !is_served(active, vip);
         let is_kept = old.vips.contains(vip) && new.vips.contains(vip);
+        // An address that comes or goes without a changed Service is the control plane's.
         let is_control_plane = !is_kept && !service_vips.contains(vip);
         if was_pruned || is_control_plane {
             return None;

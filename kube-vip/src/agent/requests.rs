@@ -51,6 +51,7 @@ async fn findings(reader: Reader) -> Answer {
     Answer::Findings(conditions.into_iter().map(Into::into).collect())
 }
 
+/// Carries out an admin command on this host alone: `move` and `drain` under VRRP, or `drain` with routes.
 async fn run_without_quorum(reader: &Reader, order: &AdminCommand) -> Answer {
     let state = &mut *reader.state.lock().await;
     if state.config.election.vrrp().is_some() {

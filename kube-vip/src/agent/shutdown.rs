@@ -73,8 +73,10 @@ impl Agent {
         }
     }
 
+    /// Hands over the VIPs and stops all components. `mode` says whether the data plane is removed or kept.
     pub(super) async fn shut_down(mut self, mode: ShutdownMode) {
-        self.prepare_exit(matches!(mode, ShutdownMode::Keep)).await;
+        let has_successor = matches!(mode, ShutdownMode::Keep);
+        self.prepare_exit(has_successor).await;
 
         let takeover = match mode {
             ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),

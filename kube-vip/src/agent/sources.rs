@@ -75,6 +75,7 @@ pub(super) struct Sources {
 }
 
 impl Sources {
+    /// Starts the observers that every agent needs. The others keep a default value until they are started.
     pub(super) async fn start(config: &Config, ports: &ServicePorts) -> anyhow::Result<Self> {
         let destinations = watch::Sender::new(plan::wanted(config, ports));
         let checks = Checks::default();
@@ -163,6 +164,7 @@ impl Sources {
 
     /// Sets the peers to probe.
     pub(super) fn probe(&self, config: &Config, mut targets: Targets) {
+        // The election listens on the peer port, so it must stay open even without peers to probe.
         if targets.peers.is_empty()
             && let Some(port) = self.election_port
         {

@@ -18,6 +18,8 @@ use crate::view::{Mac, Probe, VipRole, VipRoles};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The part of an ARP or neighbour discovery frame that is read.
+const ANNOUNCEMENT_LEN: usize = 128;
 
 pub(super) struct Takeover {
     /// Balanced VIPs of this host that have no successor yet.
@@ -55,8 +57,9 @@ impl Takeover {
         Some(Self { pending, socket, own_macs })
     }
 
+    /// Reads the queued frames, and removes from `pending` the VIPs that another host has announced.
     fn read_announcements(&mut self) {
-        let mut buffer = [0; 128];
+        let mut buffer = [0; ANNOUNCEMENT_LEN];
         let deadline = Instant::now() + POLL_INTERVAL;
 
         while Instant::now() < deadline
@@ -90,7 +93,9 @@ impl Agent {
                 return;
             }
 
-            if timeout(POLL_INTERVAL, self.election.changed(self.last_iteration)).await.is_ok() {
+            let has_election_changed =
+                timeout(POLL_INTERVAL, self.election.changed(self.last_iteration)).await.is_ok();
+            if has_election_changed {
                 self.reconcile().await;
             }
         }

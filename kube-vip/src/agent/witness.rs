@@ -28,6 +28,7 @@ use crate::status::{
     Overview, Reply, Request, Status,
 };
 
+/// Votes in the quorum, and answers status requests, until a signal ends the agent.
 pub(super) async fn run(
     source: Source,
     quorum: &Quorum,

@@ -79,6 +79,7 @@ fn seconds_without_watches(server: &Access) -> Option<u64> {
     longest
 }
 
+/// The rule by which the group decides ownership during an API outage, and why no better rule applies.
 fn group_outage(group: &AgentGroup) -> OutageStatus {
     let report = group.report();
     let (rule, reason) = match report.rule {

@@ -25,10 +25,17 @@ pub(super) async fn candidacy(
     };
 
     let has_shared_lease = manager.services.as_ref().is_some_and(|services| !services.elect_each);
-    let always = manager.control_plane.is_some() || has_shared_lease;
-    Ok(Some(Candidacy { by: store, always, seed, services: None, registry: None }))
+    let always_campaigns = manager.control_plane.is_some() || has_shared_lease;
+    Ok(Some(Candidacy {
+        by: store,
+        always: always_campaigns,
+        seed,
+        services: None,
+        registry: None,
+    }))
 }
 
+/// The backend for the main Lease; `None` if no Lease is used. With Raft, this fetches the quorum's secret instead.
 async fn election_store(
     manager: &Manager,
     server: &Access,

@@ -131,6 +131,7 @@ fn warn_of_unused_check(manager: &Manager) {
     }
 }
 
+/// Adds the Service Leases and the address registry to `candidacy`, if this agent serves Services.
 fn add_service_elections(
     candidacy: &mut Candidacy,
     manager: &Manager,

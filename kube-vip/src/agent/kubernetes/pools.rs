@@ -60,7 +60,7 @@ pub(super) async fn allocator(
     Ok(Some(Allocator::within(client, settings, watches.policy, Some(scope))))
 }
 
-/// Names the allocator's Lease, once the Services have been judged.
+/// Watches the name of the allocator's Lease, which is `None` until `judged` has its first list of Services.
 fn follow_lease(
     installation: Installation,
     mut judged: watch::Receiver<Option<Services>>,
@@ -78,7 +78,10 @@ fn follow_lease(
             } else {
                 CLOUD_PROVIDER_LEASE.to_owned()
             };
-            sender.send_if_modified(|current| current.replace(lease) != *current);
+            sender.send_if_modified(|current| {
+                let previous = current.replace(lease);
+                previous != *current
+            });
         }
     });
     receiver

@@ -48,9 +48,10 @@ impl PeersAhead {
                 _ => now,
             };
 
-            // A slot's history has no room for more.
+            // A slot's history has room for only `DEPTH` peers.
             let has_room = self.deadlines.len() < DEPTH;
-            if self.deadlines.contains_key(&peer) || (has_room && now >= since + lag) {
+            let is_ahead_already = self.deadlines.contains_key(&peer);
+            if is_ahead_already || (has_room && now >= since + lag) {
                 self.deadlines.insert(peer.clone(), now + HOLD_TIME);
             }
             self.mismatches.insert(peer, (mismatch, since));

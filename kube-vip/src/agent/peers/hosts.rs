@@ -36,7 +36,7 @@ impl Hosts {
         self.down.iter().chain(inherited).copied().collect()
     }
 
-    /// Returns whether the view must be rebuilt.
+    /// Advances each peer's liveness from the observations. Returns whether the view must be rebuilt.
     pub(super) fn update(&mut self, seen: &Observations<'_>, now: Instant) -> bool {
         self.inherited.take_if(|(_, deadline)| *deadline <= now);
 
@@ -87,10 +87,12 @@ impl Hosts {
         }
     }
 
+    /// Writes the silent hosts into the view.
     pub(super) fn add_outages(&self, view: &mut View) {
         let mut hosts = SilentHosts::new();
         for (name, outage) in self.outages() {
-            // Otherwise it would count as a host without an agent for a moment, and its ports be delegated.
+            // A returning host stays unreachable until it answers a probe. Otherwise it would count as a host without
+            // an agent for a moment, and its ports be delegated.
             if outage.awaits_probe {
                 for address in outage.host.hops.keys() {
                     mark_unreachable(view, address);
@@ -101,7 +103,8 @@ impl Hosts {
         view.set_silent_hosts(hosts);
     }
 
-    /// The service proxy of a peer that has left would reset the segments that visit it on their way to another host.
+    /// Marks the probes of the peers whose programs are gone as [`Probe::Left`]. The service proxy of such a peer would
+    /// reset the segments that visit it on their way to another host.
     pub(super) fn mark_left(&self, view: &mut View) {
         if !view.has_service_proxy || view.forwards.is_some() {
             return;

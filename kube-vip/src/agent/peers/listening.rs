@@ -19,12 +19,13 @@ pub(super) enum Listening {
 }
 
 impl Listening {
-    /// Returns whether a peer may have connections that this host has not been told of.
+    /// Advances the state, and returns whether a peer may have connections that this host has not been told of.
     pub(super) fn update(&mut self, view: &View, pings: &Pings, now: Instant) -> bool {
         match *self {
             Self::New => *self = Self::Until(now + LISTENING_TIME),
             Self::Until(time) if time <= now && has_silent_peer(view, pings) => {
-                *self = Self::AwaitingReportsUntil(time - LISTENING_TIME + RESET_AFTER);
+                let started = time - LISTENING_TIME;
+                *self = Self::AwaitingReportsUntil(started + RESET_AFTER);
             }
             Self::Until(time) | Self::AwaitingReportsUntil(time) if time <= now => {
                 *self = Self::Done;
@@ -49,6 +50,7 @@ impl Listening {
     }
 }
 
+/// Whether this host balances Services with eBPF, and some peer answers neither probes nor ping.
 fn has_silent_peer(view: &View, pings: &Pings) -> bool {
     // The clients of a dead API server must not wait as long as those of Services.
     let balances_services = !view.ports.is_empty() && view.forwards.is_none();

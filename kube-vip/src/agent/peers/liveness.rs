@@ -30,6 +30,7 @@ pub(super) enum Liveness {
 }
 
 impl Liveness {
+    /// Returns the peer's next state: makes the transition that the evidence calls for, and then judges any outage.
     pub(super) fn advance(self, evidence: &Evidence<'_>, now: Instant) -> Self {
         let mut next = match self {
             Self::Live | Self::Left if evidence.has_become_unreachable() => {

@@ -66,23 +66,25 @@ impl PeerVerdicts {
         self.compare_endpoints(&state.view, sources) || has_changed
     }
 
-    /// Returns whether the peers that are behind or ahead of this host have changed.
+    /// Compares the peers' endpoint digests with this host's. Returns whether the peers that are behind or ahead of
+    /// this host have changed.
     fn compare_endpoints(&mut self, view: &View, sources: &Sources) -> bool {
         let reported = sources.detector.digests.peers.borrow().clone();
         let probes = sources.probes.borrow();
         let now = Instant::now().into_std();
 
         self.stale.forget_confirmed(view, &reported);
-        let has_changed = self.stale.update(view, &probes, now);
+        let has_stale_changed = self.stale.update(view, &probes, now);
 
         // After a partition, unknown segments are dropped for a few seconds only.
         let lag =
             if view.cut_off { Duration::ZERO } else { ahead::LAG * sources.pace().usual_factor() };
         let mismatches = self.stale.mismatches(view, &probes, &reported);
-        self.ahead.update(mismatches, lag, now) || has_changed
+        let has_ahead_changed = self.ahead.update(mismatches, lag, now);
+        has_ahead_changed || has_stale_changed
     }
 
-    /// Returns whether the set of silent hosts, or the state of one, has changed.
+    /// Updates the liveness of all peers. Returns whether the set of silent hosts, or the state of one, has changed.
     pub(super) fn find_silent_hosts(
         &mut self,
         state: &State,

@@ -60,14 +60,15 @@ impl Outage {
         evidence.has_answered_since(self.noticed) || !self.host.had_data_plane()
     }
 
-    /// Updates the verdict. A returning host's data plane must answer by `probe_deadline`.
+    /// Updates what the plan is told of the silent host. `probe_deadline` is set for a returning host, whose data plane
+    /// must answer by then.
     pub(super) fn judge(
         &mut self,
         evidence: &Evidence<'_>,
         probe_deadline: Option<Instant>,
         now: Instant,
     ) {
-        let duration = now - self.since;
+        let silent_for = now - self.since;
         let is_back = self.is_back(evidence);
         let is_probe_pending = probe_deadline.is_some_and(|deadline| now < deadline);
 
@@ -75,15 +76,15 @@ impl Outage {
         self.host.may_have_rebooted =
             probe_deadline.is_some() && !evidence.has_answered_since(self.noticed);
         self.host.has_lost_api_server =
-            self.has_api_server && !is_back && duration >= RESET_API_SERVER_AFTER;
+            self.has_api_server && !is_back && silent_for >= RESET_API_SERVER_AFTER;
 
-        let has_lost_all =
-            duration >= RESET_AFTER || (self.host.has_lost_api_server && !evidence.has_services());
+        let is_reset_due = silent_for >= RESET_AFTER
+            || (self.host.has_lost_api_server && !evidence.has_services());
         let silence = if self.host.may_have_rebooted && !is_probe_pending {
             Silence::Rebooted
-        } else if !is_back && has_lost_all {
+        } else if !is_back && is_reset_due {
             Silence::Dead
-        } else if duration >= LAST_BACKEND_TIME {
+        } else if silent_for >= LAST_BACKEND_TIME {
             Silence::Prolonged
         } else {
             Silence::Brief

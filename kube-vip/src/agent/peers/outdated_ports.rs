@@ -51,9 +51,10 @@ struct PortChange {
 }
 
 impl StalePeers {
-    /// Returns whether the outdated ports have changed.
+    /// Finds the outdated ports of each peer, and returns whether they have changed.
     pub(super) fn update(&mut self, view: &View, probes: &Probes, now: Instant) -> bool {
         let config = &view.config;
+        // Forget the nodes that have left and have no endpoints, which is a digest of zero.
         self.digests.retain(|node, digest| {
             *digest != 0 || **node == config.local_peer.id || config.remote_peer(node).is_some()
         });
@@ -61,9 +62,12 @@ impl StalePeers {
         let mut outdated = self.missed_changes(view, probes);
         self.add_missed_hosts(&mut outdated, view, probes, now);
         self.add_long_absences(&mut outdated, view, probes, now);
-        std::mem::replace(&mut self.outdated, outdated) != self.outdated
+        let previous = std::mem::replace(&mut self.outdated, outdated);
+        previous != self.outdated
     }
 
+    /// Compares `ports` with those of the last call. Updates each node's digest, and notes when a port has changed on
+    /// a node or gained a host. The first call only sets the digests.
     pub(super) fn record_changes(&mut self, ports: &ServicePorts, now: Instant) {
         let previous = self.ports.replace(ports.clone());
         let is_first = previous.is_none();
@@ -79,6 +83,7 @@ impl StalePeers {
             }
 
             for (node, hash) in before.symmetric_difference(&after) {
+                // XOR adds the hash of a new endpoint, and cancels that of a removed one.
                 *self.digests.entry(*node).or_default() ^= hash;
                 if !is_first {
                     changed.insert((*node, *port));
@@ -136,7 +141,8 @@ impl StalePeers {
         mismatches
     }
 
-    /// Also forgets the changes that a peer's agent has outlived.
+    /// The ports that have changed on each peer since its agent stopped. Also forgets the changes that a peer's agent
+    /// has outlived.
     fn missed_changes(&mut self, view: &View, probes: &Probes) -> OutdatedPorts {
         let mut outdated = OutdatedPorts::new();
         for (node, mut changes) in std::mem::take(&mut self.changes) {
@@ -152,6 +158,7 @@ impl StalePeers {
 
             // Ages are whole seconds, so a change that has counted once is not compared again.
             if age < AGENT_TIMEOUT || !self.outdated.contains_key(&peer.id) {
+                // The agent last ran at `answered - age`. Keep the changes that it may have missed.
                 changes.retain(|_, change| answered <= change.at + age + MARGIN);
             }
             if changes.is_empty() {
@@ -182,6 +189,7 @@ impl StalePeers {
         for (node, silence) in &self.silences {
             let answer = view.config.remote_peer(node).and_then(|peer| last_answer(peer, probes));
             let Some((answered, age)) = answer else { continue };
+            // The agent last ran at `answered - age`.
             let was_absent_at = |time: Instant| answered <= time + age + MARGIN;
             if age < AGENT_TIMEOUT || !was_absent_at(*silence) {
                 continue;
@@ -195,7 +203,8 @@ impl StalePeers {
         }
     }
 
-    /// A peer whose agent left before this one started may have missed anything.
+    /// Adds the peers whose agents have been gone for long. One whose agent left before this one started may have
+    /// missed anything, so all its ports are outdated.
     fn add_long_absences(
         &mut self,
         outdated: &mut OutdatedPorts,
@@ -210,8 +219,8 @@ impl StalePeers {
                 continue;
             }
 
-            let was_observed = first_update + age <= answered;
-            if was_observed {
+            let left_after_first_update = first_update + age <= answered;
+            if left_after_first_update {
                 outdated.entry(peer.id.clone()).or_default();
             } else {
                 outdated.insert(peer.id.clone(), view.ports.keys().copied().collect());

@@ -8,6 +8,7 @@ use crate::plan::{self, Desired, PreviousPlan};
 use crate::view::View;
 
 impl Agent {
+    /// Has the drivers take the host from the last plan to `desired`: build the new parts, switch, and retire the old.
     pub(super) async fn apply(
         &mut self,
         state: &mut State,
@@ -54,6 +55,7 @@ impl Agent {
         state.lacks_ipv6() && self.ipv6_upgrade.refused.is_none()
     }
 
+    /// Whether the drivers must compare the whole plan with the kernel's state, instead of applying only changes.
     fn needs_audit(&self, state: &State, view: &View) -> bool {
         let is_cheap = view.config.services.is_empty();
         let last = PreviousPlan { view: &state.view, desired: &state.desired };

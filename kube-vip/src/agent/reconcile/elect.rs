@@ -42,6 +42,7 @@ impl Agent {
             self.election.set_unverified(&detector.unverified());
         }
 
+        // Without a quorum's verdict on the backends, the owner's counts.
         let mut unready = self.election.member().and_then(|member| member.unready());
         if unready.is_none() {
             unready = self.sources.owner_readiness.borrow().clone().counts(&roles);
@@ -51,7 +52,8 @@ impl Agent {
         Elected { roles, unready, seed: summary.seed, leads: summary.leads }
     }
 
-    /// Lowers this host's election priority while it is degraded, unhealthy or catching up.
+    /// Lowers this host's election priority while it is degraded, unhealthy or catching up. Also updates the inputs for
+    /// placing Service Leases.
     pub(in crate::agent) fn set_priority(&mut self, state: &State, view: &View) {
         let balances = !view.ports.is_empty() || !state.config.load_balancers.is_empty();
         let priority = Priority {
@@ -97,6 +99,7 @@ impl Agent {
         self.election.set_move_costs(costs, cluster.options.failover_delay);
     }
 
+    /// Tells the election whether this host may own VIPs, and which ones it cannot serve.
     pub(in crate::agent) fn set_eligibility(&mut self, state: &State, view: &View) {
         let mut unservable = Vec::new();
         for feature in &state.drivers.features {

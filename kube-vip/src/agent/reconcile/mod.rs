@@ -17,6 +17,7 @@ impl Agent {
     pub(super) async fn reconcile(&mut self) -> bool {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
         let mut outcome = Outcome::default();
+        // Whoever waits for this signal gets the lock only after the reconciliation has ended.
         state.planned.send_replace(());
 
         let observed = self.observe(state, &mut outcome);

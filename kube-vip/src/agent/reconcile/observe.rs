@@ -22,6 +22,7 @@ pub(super) struct Observed {
 }
 
 impl Agent {
+    /// Gathers the inputs of a plan. Also sets the ARP and forwarding sysctls, and updates the peers' liveness.
     pub(super) fn observe(&mut self, state: &mut State, outcome: &mut Outcome) -> Observed {
         if !self.planner.has_planned() {
             self.snapshot.save(state);
@@ -45,6 +46,7 @@ impl Agent {
         Observed { hops, forwarding, is_loading }
     }
 
+    /// Sets the sysctls that keep the kernel from using or answering for a VIP in ARP on the wrong interface.
     fn set_arp_sysctls(&mut self, state: &State, outcome: &mut Outcome) {
         let config = &state.config;
         let uplinks: Vec<_> = config.interfaces().collect();
@@ -78,6 +80,7 @@ impl Agent {
         Some(self.sysctls.enable_forwarding(plan::forwarded(&state.config), &uplinks))
     }
 
+    /// Combines the sources, the election's results and the verdicts on peers into the planner's input.
     pub(super) fn build_view(
         &mut self,
         state: &State,
@@ -108,6 +111,7 @@ impl Agent {
         view
     }
 
+    /// Starts a view from the current configuration and the sources' latest results.
     fn read_sources(&mut self, state: &State) -> View {
         let config = if state.lacks_ipv6() {
             Arc::new(state.config.of_ipv4())

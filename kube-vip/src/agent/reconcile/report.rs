@@ -15,6 +15,7 @@ use crate::plan::{self, Desired, HeldAddress};
 use crate::view::{View, VipRole};
 
 impl Agent {
+    /// Reports the result of a reconciliation, and stores it in `state`.
     pub(super) fn report(
         &mut self,
         state: &mut State,
@@ -56,6 +57,7 @@ impl Agent {
         }
     }
 
+    /// Passes the Events and the Services' status to the reporter, in Kubernetes.
     fn report_to_cluster(
         &mut self,
         state: &mut State,

@@ -45,7 +45,8 @@ pub(crate) async fn check_file(mut config: Config) -> anyhow::Result<Vec<String>
     Ok(warnings)
 }
 
-/// A file is checked before keepalived stops. Unlike the agent, keepalived assigns a VIP with its subnet's prefix.
+/// Removes from `links` the VIPs that keepalived seems to hold, and returns a warning for each. A file is checked
+/// before keepalived stops. Unlike the agent, keepalived assigns a VIP with its subnet's prefix.
 fn remove_keepaliveds_vips(config: &Config, links: &mut Links) -> Vec<String> {
     let mut warnings = Vec::new();
     for vip in config.election.vrrp_groups().iter().flat_map(|group| &group.vips) {

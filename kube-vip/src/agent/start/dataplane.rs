@@ -33,7 +33,8 @@ pub(super) struct FencedHost {
 }
 
 impl FencedHost {
-    /// With `needs_programs`, programs that fail to load are an error, since those of the previous agent do work.
+    /// Opens the data plane, with eBPF if possible, and silences the elected VIPs. With `needs_programs`, programs that
+    /// fail to load are an error, since those of the previous agent do work.
     pub(super) async fn open(
         config: &Config,
         links: &Links,

@@ -34,6 +34,7 @@ pub(super) struct ElectionSetup<'a> {
 }
 
 impl ElectionSetup<'_> {
+    /// Returns the running election, and the flow replication to the other candidates, if there is any.
     pub(super) async fn start(mut self) -> anyhow::Result<(Box<dyn Election>, Option<Arc<Peers>>)> {
         let group = self.start_group()?;
         let identity = group.as_ref().map(|group| Identity {

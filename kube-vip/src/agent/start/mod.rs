@@ -105,7 +105,11 @@ pub(super) async fn run(
         Lineage::Successor(link) => Some(link),
         Lineage::Embedded | Lineage::First => None,
     };
-    let needs_programs = predecessor.map_or(Ok(false), Link::await_release)?;
+    // In an upgrade, the predecessor must release the locks first. If it had eBPF programs, this agent needs them too.
+    let needs_programs = match predecessor {
+        Some(link) => link.await_release()?,
+        None => false,
+    };
 
     // Claim the instance and its VIPs.
     let _lock = preload.lock(&dir, &config.instance)?;
@@ -249,6 +253,7 @@ pub(super) async fn run(
     }
 }
 
+/// Starts the sources that this agent needs. If it may forward at once, waits for the first results on its peers.
 async fn start_sources(
     view: &View,
     cluster: Option<&Cluster>,

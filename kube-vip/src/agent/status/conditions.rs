@@ -27,6 +27,7 @@ pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Sn
     found.extend(blocked_replies(snapshot).take(SAMPLE_SIZE).map(|(_, condition)| condition));
     found.extend(snapshot.outdated());
 
+    // A condition of the host is left out if the list has a more detailed one already.
     let codes: BTreeSet<Code> = found.iter().map(|condition| condition.code).collect();
     for condition in snapshot.conditions.all() {
         if !details_of(condition.code).iter().any(|code| codes.contains(code)) {
@@ -77,6 +78,7 @@ fn is_degraded(frontend: &Frontend) -> bool {
             .any(|backend| backend.excluded || matches!(backend.way, ForwardingPath::None(_)))
 }
 
+/// The Services for which the source reports problems, up to [`SAMPLE_SIZE`] for each combination of reasons.
 fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     let mut counts = BTreeMap::new();
     let mut sample = Vec::new();
@@ -93,18 +95,18 @@ fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     services(snapshot, sample.into_iter())
 }
 
-/// The problems of these show only in their status.
+/// A sample of the Services whose problems show only in their status, and not in the source's.
 fn failing_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     let planned = &snapshot.desired.dataplane;
     let mut failing = Vec::new();
 
     for service in snapshot.config.services.values() {
-        if service.troubles.is_empty()
+        let is_suspect = service.troubles.is_empty()
             && service
                 .vips
                 .iter()
-                .any(|vip| is_proxied_here(planned, *vip) || awaits_node(snapshot, *vip))
-        {
+                .any(|vip| is_proxied_here(planned, *vip) || awaits_node(snapshot, *vip));
+        if is_suspect {
             failing
                 .extend(services(snapshot, std::iter::once(service)).into_iter().filter(may_fail));
         }
@@ -137,6 +139,7 @@ fn awaits_node(snapshot: &Snapshot, vip: IpAddr) -> bool {
     false
 }
 
+/// Whether this host owns `vip`, and leaves some or all of its ports to the service proxy.
 fn is_proxied_here(planned: &DataPlane, vip: IpAddr) -> bool {
     if planned.vips.get(&vip).is_none_or(|vip| vip.grant.is_none()) {
         return false;

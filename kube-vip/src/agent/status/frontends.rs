@@ -84,6 +84,7 @@ pub(super) fn proxy_down((address, proxy): (&SocketAddr, &Proxy)) -> Option<Stri
         return None;
     }
 
+    // Only the backends of an HTTP proxy have an authority.
     let is_tcp = proxy.upstreams.first()?.backend.authority.is_empty();
     let answer = if is_tcp { "a reset" } else { "503" };
     Some(format!("{name} at {address}: no backend available; clients get {answer}"))
@@ -103,9 +104,12 @@ fn proxy_status(state: &State, address: &SocketAddr, proxy: &Proxy) -> ProxyStat
     let listening = traffic.is_some();
     let traffic = traffic.unwrap_or_default();
 
-    let total: u32 = proxy.upstreams.iter().map(|upstream| u32::from(upstream.share())).sum();
-    let backends =
-        proxy.upstreams.iter().map(|upstream| upstream_status(state, proxy, upstream, total));
+    let total_weight: u32 =
+        proxy.upstreams.iter().map(|upstream| u32::from(upstream.share())).sum();
+    let backends = proxy
+        .upstreams
+        .iter()
+        .map(|upstream| upstream_status(state, proxy, upstream, total_weight));
 
     ProxyStatus {
         name: proxy.name.clone(),
@@ -136,7 +140,7 @@ fn upstream_status(
     state: &State,
     proxy: &Proxy,
     upstream: &Upstream,
-    total: u32,
+    total_weight: u32,
 ) -> ProxyBackendStatus {
     let exclusion = match &upstream.health {
         _ if !upstream.excluded => None,
@@ -153,7 +157,7 @@ fn upstream_status(
         }),
         health: upstream.health.as_ref().map(health),
         weight: upstream.backend.weight,
-        share: f64::from(upstream.share()) / f64::from(total.max(1)),
+        share: f64::from(upstream.share()) / f64::from(total_weight.max(1)),
     }
 }
 
@@ -167,7 +171,7 @@ fn health(health: &Health) -> HealthStatus {
 
 fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Vec<BackendStatus> {
     let backends = frontend.served_by();
-    let total: u32 = backends.values().map(effective_weight).sum();
+    let total_weight: u32 = backends.values().map(effective_weight).sum();
     let common_fault = frontend_fault(snapshot, key, frontend);
     let (_, _, protocol) = *key;
 
@@ -189,7 +193,7 @@ fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Ve
             health: backend.health.as_deref().map(health),
             agreed: backend.agreed,
             weight: backend.weight,
-            share: f64::from(effective_weight(backend)) / f64::from(total.max(1)),
+            share: f64::from(effective_weight(backend)) / f64::from(total_weight.max(1)),
             packets: traffic.sent.packets,
             bytes: traffic.sent.bytes,
             reply_packets: traffic.replies.packets,
@@ -243,6 +247,7 @@ fn frontend_fault(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend)
     Some((Code::BackendNotServing, reason.to_owned()))
 }
 
+/// Why the plan gives this backend no new connections. `common_fault` is that of all backends of its frontend.
 fn backend_fault(
     snapshot: &Snapshot,
     backend: &plan::Backend,
@@ -260,7 +265,8 @@ fn backend_fault(
 
     let health = backend.health.as_deref();
     let is_down_here = health.is_some_and(|health| !health.up);
-    let reason = if is_down_here || backend.agreed != Some(false) {
+    let is_reported_down = backend.agreed == Some(false);
+    let reason = if is_down_here || !is_reported_down {
         failure(health?)?
     } else if snapshot.summary.quorum.is_some() {
         "reported down by a majority of hosts".to_owned()
@@ -274,7 +280,8 @@ fn backend_fault(
     Some((Code::BackendUnhealthy, reason))
 }
 
-/// Also returns why the backend is not ready. A failed probe says more than the plan's `fault`, and replaces it.
+/// The state of a backend's connections, and why the backend is not ready. A failed probe says more than the plan's
+/// `fault`, and replaces it.
 fn connection_status(
     snapshot: &Snapshot,
     key: &TransportAddr,

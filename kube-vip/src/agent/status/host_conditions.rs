@@ -27,7 +27,7 @@ const WARNINGS: [Code; 10] = [
 pub(in crate::agent) struct HostConditions(Vec<Condition>);
 
 impl HostConditions {
-    /// The first that blocks readiness is the one that `/readyz` names.
+    /// Collects the host's conditions. Their order matters: `/readyz` names the first that blocks readiness.
     pub(in crate::agent) fn of(state: &State) -> Self {
         let mut all = Self::default();
         all.add_configuration(state);
@@ -216,6 +216,7 @@ fn no_service_proxy(state: &State) -> Option<Condition> {
     Some(Code::NoServiceProxy.condition(HOST, message, remedy).with_severity(Severity::Warning))
 }
 
+/// Explains that this quorum member cannot own VIPs; `None` if it has a fence.
 fn unfenced(state: &State) -> Option<String> {
     if state.is_fenced() {
         return None;

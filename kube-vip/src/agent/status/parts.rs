@@ -123,6 +123,7 @@ pub(in crate::agent) fn in_parts(snapshot: &Arc<Snapshot>) -> Option<LongStatus>
 /// Converts map entries to status entries.
 type Convert<K, V, T> = fn(&Snapshot, &[(&K, &V)]) -> Vec<T>;
 
+/// A stream that converts `all` one chunk at a time, and yields to other tasks after each.
 fn parts<K, V, T>(
     snapshot: &Arc<Snapshot>,
     all: &CowMap<K, V>,

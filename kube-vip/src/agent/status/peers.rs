@@ -73,6 +73,7 @@ fn has_verified_path(probe: &Probe) -> bool {
     is_open && paths.report.is_some_and(|report| !report.replies_blocked)
 }
 
+/// Why this host cannot forward to the peer `id` at `address`. `obstacle` is what the probes have found.
 fn unusable_reason(
     state: &State,
     probes: &Probes,
@@ -99,7 +100,8 @@ fn unusable_reason(
     None
 }
 
-/// An agent that starts without an IPv6 VIP loads no IPv6 programs, so only its IPv4 address answers.
+/// Whether `address` is an IPv6 address of the peer that no VIP needs. An agent that starts without an IPv6 VIP loads
+/// no IPv6 programs, so only its IPv4 address answers.
 fn is_unused(state: &State, probes: &Probes, id: &str, address: IpAddr) -> bool {
     // IPv6 addresses sort last.
     let has_ipv6_vip = state.desired.dataplane.vips.keys().next_back().is_some_and(IpAddr::is_ipv6);
@@ -117,7 +119,7 @@ pub(super) fn agentless_notice(state: &State) -> Option<String> {
     (count > 0).then(|| format!("nodes without an agent, which are not listed as peers: {count}"))
 }
 
-/// Only hosts with backends have a next hop.
+/// Names the nodes without an agent whose next hops are all unresolved. Only hosts with backends have a next hop.
 pub(super) fn agentless_warning(state: &State) -> Option<String> {
     const MAX_NAMES: usize = 5;
 
@@ -180,5 +182,6 @@ fn blocked_hosts(snapshot: &Snapshot) -> BTreeSet<(&str, bool)> {
         }
     }
 
+    // This host is not blocked if its packets from a VIP reach any peer.
     &blocked - &open
 }

@@ -39,6 +39,7 @@ pub(in crate::agent) async fn server_report(reader: &Reader) -> ServerReport {
     report
 }
 
+/// Adds a row for each server of a proxy, with its open connections, and each proxy's queue length.
 fn add_proxied(rows: &mut Rows, report: &mut ServerReport, state: &State) {
     for proxy in state.desired.proxies.values() {
         for Upstream { backend, health, .. } in &proxy.upstreams {
@@ -59,6 +60,7 @@ fn add_proxied(rows: &mut Rows, report: &mut ServerReport, state: &State) {
 /// A load balancer's name and protocol, by its address and the protocol's number.
 type Ports = BTreeMap<(SocketAddr, u8), (String, Protocol)>;
 
+/// Adds a row for each server that the data plane balances, and returns the ports whose connections must be counted.
 fn add_balanced(rows: &mut Rows, state: &State) -> Ports {
     let mut ports = Ports::new();
     for (&(vip, port, protocol), frontend) in state.desired.dataplane.frontends.iter() {
@@ -91,7 +93,8 @@ fn add_counts(rows: &mut Rows, ports: &Ports, counts: BTreeMap<(SocketAddr, u8, 
     }
 }
 
-/// A server that only its connections tell of has been removed.
+/// Returns a server's row, adding it if necessary. A new row says "removed", which remains true for a server that only
+/// its connections tell of.
 fn row<'a>(
     rows: &'a mut Rows,
     balancer: &str,

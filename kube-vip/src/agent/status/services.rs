@@ -38,6 +38,7 @@ fn service_status(snapshot: &Snapshot, service: &config::Service) -> ServiceStat
     );
 
     let routes = service.vips.iter().filter_map(|vip| routing::route(snapshot, vip));
+    // The maximum is true if any route is announced, and `None` without routes.
     status.announced = routes.map(|route| route.announced).max();
 
     add_problems(&mut status, snapshot, service);
@@ -76,7 +77,8 @@ pub(super) fn is_delegated(service: &config::Service) -> bool {
     service.troubles.iter().any(|condition| condition.reason == ServiceCondition::DELEGATED)
 }
 
-/// A port of the service proxy has no frontend here that would report its lack of backends.
+/// Reports a Service without Pods that the service proxy serves. Its ports have no frontend here that would report
+/// their lack of backends.
 fn no_proxy_endpoints(
     snapshot: &Snapshot,
     service: &config::Service,
@@ -98,7 +100,8 @@ fn no_proxy_endpoints(
     })
 }
 
-/// Endpoints stay ready for most of a minute after their node has died.
+/// Reports a Service whose Pods are all on silent nodes. Endpoints stay ready for most of a minute after their node
+/// has died.
 fn no_live_node(snapshot: &Snapshot, status: &ServiceStatus) -> Option<ServiceProblem> {
     let nodes: Vec<&String> = status.pods.keys().collect();
     if nodes.is_empty() {
@@ -121,7 +124,8 @@ fn no_live_node(snapshot: &Snapshot, status: &ServiceStatus) -> Option<ServicePr
     })
 }
 
-/// With policy Local, the service proxy and tunnels drop traffic on a node without a Pod.
+/// Reports a Service with policy Local that this node owns without having a Pod, if the service proxy or a tunnel
+/// therefore drops its traffic.
 fn no_local_pod(
     snapshot: &Snapshot,
     configured: &config::Service,

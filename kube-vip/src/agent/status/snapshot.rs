@@ -63,7 +63,7 @@ pub(in crate::agent) struct Snapshot {
 }
 
 impl Snapshot {
-    /// With `service`, features report only on the Services that it selects.
+    /// Copies what reports need from `state`. With `service`, features report only on the Services that it selects.
     pub(in crate::agent) fn of(state: &State, service: Option<&str>) -> Self {
         let dataplane = &state.drivers.dataplane;
         let cluster = state.cluster.as_ref();
@@ -174,6 +174,7 @@ impl Reader {
     }
 }
 
+/// Applies `take` to the locked `state`. If the lock takes longer than [`MAX_WAIT`], a `saved` value will do instead.
 async fn current_or_saved<S, T: Clone>(
     state: &Mutex<S>,
     take: impl FnOnce(&S) -> T,

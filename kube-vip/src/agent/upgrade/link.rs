@@ -101,18 +101,18 @@ impl Link {
         Ok(())
     }
 
-    /// [`Message::Failed`] is returned as an error.
+    /// Reads the next message and the descriptors that come with it. [`Message::Failed`] is returned as an error.
     pub(super) fn receive(&self, timeout: Option<Duration>) -> Result<(Message, Vec<OwnedFd>)> {
         self.0.set_read_timeout(timeout)?;
         let length = self.read_number()?;
-        let count = self.read_number()?;
+        let descriptor_count = self.read_number()?;
         ensure!(length <= MAX_MESSAGE_BYTES, "it has sent no message of kube-vip");
 
         let mut json = vec![0; length];
         (&*self.0).read_exact(&mut json).map_err(explain)?;
 
         let mut descriptors = Vec::new();
-        while descriptors.len() < count {
+        while descriptors.len() < descriptor_count {
             descriptors.extend(self.read_descriptors()?);
         }
 
@@ -135,6 +135,7 @@ impl Link {
         Ok(u32::from_be_bytes(bytes) as usize)
     }
 
+    /// Receives one batch of descriptors, and discards the byte that carries it.
     fn read_descriptors(&self) -> Result<Vec<OwnedFd>> {
         const FAILURE: &str = "failed to receive the listening sockets; raise LimitNOFILE";
 

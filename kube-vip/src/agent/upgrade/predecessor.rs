@@ -64,7 +64,8 @@ impl Agent {
         clock: SharedWriter,
     ) -> Predecessor {
         info!(pid = upgrade.successor.pid, version = upgrade.successor.version, "handing over");
-        self.prepare_exit(true).await;
+        let has_successor = true;
+        self.prepare_exit(has_successor).await;
 
         // Only VRRP can continue in another process. A quorum moves the VIPs, as for a restart.
         let election = if self.election.vrrp().is_some() {
@@ -144,6 +145,7 @@ impl Predecessor {
 }
 
 impl Services {
+    /// Lets the successor start, passes it the listeners and the VRRP state, and waits until it serves.
     async fn hand_over(
         &mut self,
         successor: &Successor,
@@ -210,7 +212,8 @@ impl Services {
         }
     }
 
-    /// Also returns if the successor exits: stopping the agent ends all its connections.
+    /// Exchanges loads and verdicts with the successor until the last connection has ended. Also returns if the
+    /// successor exits: stopping the agent ends all its connections.
     async fn drain(&self, successor: &Successor) {
         info!(
             pid = successor.pid,

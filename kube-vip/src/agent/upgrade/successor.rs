@@ -52,7 +52,8 @@ impl Successor {
     }
 }
 
-/// systemd notices the exit of a main process only if that is its own child.
+/// Runs `program` through an intermediate process that exits at once, so that it is no child of this one. systemd
+/// notices the exit of a main process only if that is its own child.
 fn spawn_orphan(program: &Path, input: OwnedFd) -> io::Result<()> {
     let mut arguments = env::args_os();
     let mut command = Command::new(program);
