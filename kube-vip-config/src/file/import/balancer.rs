@@ -50,10 +50,13 @@ impl Balancer<'_> {
         self.needs_proxy || self.vips.is_empty() && !self.listen.iter().any(IpAddr::is_unspecified)
     }
 
-    /// Both programs allow a server twice. Backups come last, and add nothing to an earlier entry.
+    /// Merges servers with the same host and port, which both programs allow, by adding their weights and limits.
+    ///
+    /// Backups come last, and add nothing to an earlier entry.
     fn merge_duplicates(&mut self) {
         let mut positions = BTreeMap::new();
         for server in std::mem::take(&mut self.servers) {
+            // A new server gets the position after the last, where `get_mut` finds nothing.
             let position =
                 *positions.entry((server.host.clone(), server.port)).or_insert(self.servers.len());
 
@@ -71,12 +74,14 @@ impl Balancer<'_> {
         }
     }
 
+    /// The entry of `loadBalancers`. It has the first server's check, and a backend lists its own only if that differs.
     pub(super) fn node(mut self) -> Node {
         self.merge_duplicates();
 
         let common_check = self.servers.first().map(Server::check_or_none);
         let common_check_text = common_check.as_ref().map(Map::rendered);
         let is_proxied = self.is_proxied();
+        // All weights are divided alike, so that the largest is at most `MAX_WEIGHT`.
         let divisor =
             self.servers.iter().map(|server| server.weight.div_ceil(MAX_WEIGHT)).fold(1, u32::max);
 

@@ -114,7 +114,7 @@ impl<'a> Draft<'a> {
             || self.hosts.as_ref().is_some_and(|(local, _)| *local == address)
     }
 
-    /// The file with the flags applied; `None` if it would be empty.
+    /// Builds the file's YAML tree, with the flags applied; `None` if it would be empty.
     pub(super) fn finish(mut self, messages: &mut Messages) -> Option<Node> {
         if !self.has_vips() && self.balancers.is_empty() {
             return None;
@@ -134,6 +134,7 @@ impl<'a> Draft<'a> {
             );
         }
 
+        // Only the kernel's balancer needs to know the peers.
         let hosts = if uses_kernel { self.hosts.take() } else { None };
         let (local, remote) = hosts.unzip();
         let remote_peers =

@@ -113,7 +113,7 @@ pub fn convert(
     convert_with(paths, flags, environment, Options::default())
 }
 
-/// Like [`convert`], with other options than the defaults.
+/// Converts keepalived and HAProxy files like [`convert`], with other options than the defaults.
 ///
 /// # Errors
 /// As for [`convert`].
@@ -137,6 +137,7 @@ pub fn convert_with(
         }
     }
 
+    // HAProxy's ports depend on keepalived's VIPs, and keepalived's scripts on whether HAProxy is replaced.
     let mut draft = Draft::new(flags, environment, options);
     let instances = keepalived::Instances::read(&of_keepalived, &mut draft)?;
     let fate = haproxy::convert(&of_haproxy, &mut draft)?;
@@ -148,8 +149,8 @@ pub fn convert_with(
     for statement in &of_keepalived {
         statement.report(keepalived::effect, &mut messages);
     }
-    let kept = if let haproxy::Fate::Kept(reason) = fate { Some(reason) } else { None };
-    if let Some(reason) = &kept {
+    let keep_reason = if let haproxy::Fate::Kept(reason) = fate { Some(reason) } else { None };
+    if let Some(reason) = &keep_reason {
         ensure!(
             draft.has_vips(),
             "nothing to import: {reason}, so keep HAProxy; for a VIP in front of it, add keepalived's file or --vip"
@@ -161,6 +162,7 @@ pub fn convert_with(
     }
 
     let root = draft.finish(&mut messages).ok_or_else(|| nothing_to_import(&messages))?;
+    // The result is validated like any file. Its line numbers are statement ids, which lead an error back to its source.
     let config = top_level::read_tree(&root, "", "localhost", flags).map_err(|error| {
         let id = error.problems().first().and_then(|problem| problem.line);
         match of_keepalived.iter().chain(&of_haproxy).find_map(|statement| statement.find(id?)) {
@@ -171,12 +173,12 @@ pub fn convert_with(
 
     let breaking = messages.lines(Level::Breaking);
     let different = messages.lines(Level::Different);
-    let head = if kept.is_some() {
+    let head = if keep_reason.is_some() {
         "# HAProxy must keep running: this file only replaces keepalived.\n"
     } else {
         ""
     };
-    let keeps_haproxy = kept
+    let keeps_haproxy = keep_reason
         .map(|reason| format!("keep HAProxy, and disable only keepalived: {}", printable(&reason)));
     let yaml = head.to_owned() + &render::file(&root, &config) + &messages.appendix();
     Ok(Conversion { yaml, breaking, different, no_effect: messages.summary(), keeps_haproxy })

@@ -55,6 +55,17 @@ impl Statement {
         Some(index + 1)
     }
 
+    /// Marks the option `name` as imported, although it has no counterpart.
+    pub(super) fn ignore_option(&self, first: usize, name: &str) {
+        self.option(first, name);
+    }
+
+    /// Marks the option `name` and its value as imported, although they have no counterpart.
+    pub(super) fn ignore_argument(&self, first: usize, name: &str) -> Result<()> {
+        self.argument::<String>(first, name)?;
+        Ok(())
+    }
+
     /// Whether the statement starts with one of the `|`-separated keywords. A final `*` matches the rest of a word.
     pub(super) fn is(&self, keywords: &str) -> bool {
         keywords.split('|').any(|keyword| self.starts_with(keyword))
@@ -95,7 +106,7 @@ impl Statement {
         self.all(keyword).flat_map(|block| &block.children)
     }
 
-    /// The last child with one of the `|`-separated keywords.
+    /// Imports the last child with one of the `|`-separated keywords, and ignores the earlier ones that it overrides.
     pub(super) fn child(&self, keywords: &str) -> Option<&Self> {
         let matches = self
             .children
@@ -140,14 +151,14 @@ impl Statement {
     /// How many entries of the generated file it counts as, with its block. Patterns are slow to compile.
     pub(super) fn size(&self) -> usize {
         const BYTES_PER_ENTRY: usize = 128;
-        const PATTERN: usize = 20;
+        const ENTRIES_PER_PATTERN: usize = 20;
 
         let bytes: usize = self.words.iter().map(String::len).sum();
         let has_pattern = self
             .words
             .iter()
             .any(|word| matches!(word.trim_start_matches('!'), "rstring" | "rstatus" | "regex"));
-        let own = bytes / BYTES_PER_ENTRY + if has_pattern { PATTERN } else { 1 };
+        let own = bytes / BYTES_PER_ENTRY + if has_pattern { ENTRIES_PER_PATTERN } else { 1 };
         own + self.children.iter().map(Self::size).sum::<usize>()
     }
 
@@ -159,13 +170,13 @@ impl Statement {
         }
     }
 
-    /// Reports the notes and everything that was not imported.
+    /// Reports the notes and everything that was not imported, for the whole block. `effect` rates omitted directives.
     pub(super) fn report(&self, effect: fn(&Self) -> Effect, out: &mut Messages) {
         let used = self.used.borrow();
         let mut notes = self.notes.borrow().clone();
         let is_omitted = self.skipped.get() || used.is_empty();
         if !is_omitted {
-            // Only the first is shown, since its value may be a password.
+            // Only the first unread word is shown, since the next may be a password.
             if let Some(index) = (0..self.words.len()).find(|index| !used.contains(index)) {
                 let word = quote(self.peek(index));
                 notes.insert((

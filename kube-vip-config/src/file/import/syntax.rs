@@ -83,6 +83,7 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Reads a file as text with Unix line ends, and counts it against the limits.
     fn read(&mut self, path: &Path) -> Result<String> {
         let shown = path.display();
         let bytes =
@@ -102,6 +103,7 @@ impl<'a> Parser<'a> {
         Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
     }
 
+    /// Adds a file's statements to the open block. `depth` counts the includes that led to it.
     fn parse_text(
         &mut self,
         text: &str,
@@ -116,6 +118,7 @@ impl<'a> Parser<'a> {
             let is_brace =
                 |word: &String| dialect == Dialect::Keepalived && (word == "{" || word == "}");
 
+            // A line of keepalived may hold several statements, each ended by a brace.
             for part in words.split_inclusive(is_brace) {
                 let mut words = part.to_vec();
                 let brace = words.pop_if(|word| is_brace(word));
@@ -161,6 +164,7 @@ impl<'a> Parser<'a> {
         if self.open.len() > MAX_NESTING { Err("blocks are nested too deeply") } else { Ok(()) }
     }
 
+    /// Adds a statement to the open block, or parses the files that it includes.
     fn add_keepalived(&mut self, statement: Statement, path: &Path, depth: usize) -> Result<()> {
         if statement.peek(0).starts_with(['@', '$', '~'])
             || statement.words.iter().any(|word| word.starts_with("${"))
@@ -170,6 +174,7 @@ impl<'a> Parser<'a> {
             ));
         }
 
+        // The suffixes only change how strictly keepalived treats missing files.
         let is_include = matches!(
             statement.peek(0).strip_prefix("include"),
             Some("" | "r" | "m" | "w" | "b" | "a")
@@ -189,6 +194,7 @@ impl<'a> Parser<'a> {
             let level =
                 if statement.peek(1).contains('*') { Level::Different } else { Level::Breaking };
             statement.skip(level, "no file matches");
+            // The statement is kept only so that its note is reported.
             self.top_level.push(statement);
         }
 
@@ -224,6 +230,7 @@ fn split(
     let is_haproxy = dialect == Dialect::HaProxy;
     let mut words = Vec::new();
     let mut word: Option<String> = None;
+    // The quote character that is open, if any.
     let mut quote = None;
     let mut caveat = None;
     let mut characters = line.chars().peekable();
@@ -256,15 +263,17 @@ fn split(
             '"' => quote = Some(character),
             // keepalived honours single quotes only in commands.
             '\'' if is_haproxy
-                || word.is_none()
-                    && words.first().is_some_and(|keyword| keyword != "auth_pass") =>
+                || (word.is_none()
+                    && words.first().is_some_and(|keyword| keyword != "auth_pass")) =>
             {
                 quote = Some(character);
             }
             '#' => break,
             '!' if !is_haproxy => break,
             '{' if !is_haproxy && next.is_none_or(char::is_whitespace) => {
-                words.extend(word.replace("{".to_owned()));
+                // A brace is a word of its own, even directly after another.
+                words.extend(word.take());
+                word = Some("{".to_owned());
             }
             _ if character.is_whitespace() => words.extend(word.take()),
             _ => word.get_or_insert_default().push(character),

@@ -18,7 +18,9 @@ use crate::file::import::statement::Statement;
 const SECOND: Duration = Duration::from_secs(1);
 const MAX_AFFINITY_TIMEOUT: Duration = Duration::from_hours(24);
 
-/// `has_other_ports`: the frontend has further load balancers.
+/// Adds the backend section's servers and settings to a load balancer, and chooses between kernel and TCP proxy.
+///
+/// `has_other_ports` says that the frontend has further load balancers.
 pub(super) fn complete<'a>(
     mut balancer: Balancer<'a>,
     sections: Sections<'a, '_>,
@@ -41,7 +43,8 @@ pub(super) fn complete<'a>(
     let slow_start =
         lines.iter().find_map(|line| line.time("slowstart").transpose()).transpose()?;
 
-    let reasons = [
+    // The first of these that applies keeps the port from the kernel.
+    let proxy_reasons = [
         (choice.algorithm == Some("leastconn"), "leastconn"),
         (choice.algorithm == Some("single"), "sticking to one server"),
         (choice.algorithm == Some("first"), "`balance first`"),
@@ -57,7 +60,7 @@ pub(super) fn complete<'a>(
     ];
     if !draft.options.prefers_kernel {
         balancer.needs_proxy = true;
-    } else if let Some((_, reason)) = reasons.iter().find(|(applies, _)| *applies) {
+    } else if let Some((_, reason)) = proxy_reasons.iter().find(|(applies, _)| *applies) {
         backend.section.differs(format!("uses the TCP proxy, for {reason}"));
         balancer.needs_proxy = true;
     } else {
@@ -91,6 +94,7 @@ fn changes_ip_version(balancer: &Balancer<'_>, servers: &[Server<'_>]) -> bool {
     addresses.any(|address| balancer.vips.iter().any(|vip| vip.is_ipv4() != address.is_ipv4()))
 }
 
+/// Converts the `server` lines, after counting their cost against the import's limits.
 fn servers<'a>(
     lines: &[Options<'a>],
     backend: &Proxy<'a>,
@@ -99,29 +103,32 @@ fn servers<'a>(
 ) -> Result<Vec<Server<'a>>> {
     check_server_count(backend.section, lines.len())?;
 
+    // Each server searches the section for settings, which is faster without the other servers.
     let mut settings = backend.clone();
     settings.statements.retain(|statement| !statement.is("server|server-template"));
     draft.reserve_searches(backend.section, lines.len(), settings.statements.len())?;
 
     // Each server gets a copy of the check.
-    let check =
+    let check_lines =
         settings.matching("tcp-check|http-check|default-server").chain(settings.matching(CHECKS));
-    let check_size: usize = check.map(Statement::size).sum();
+    let check_size: usize = check_lines.map(Statement::size).sum();
     draft.reserve(backend.section, lines.len() * check_size)?;
 
     lines.iter().map(|line| server::convert(line, &settings, ports, draft)).collect()
 }
 
+/// Puts the load balancers that share a backend section's affinity into one `affinityGroup`, which needs the proxy.
+///
 /// HAProxy's affinity belongs to a backend section, so a client gets one server on all ports that lead there.
 pub(super) fn share_affinity(balancers: &mut [Balancer<'_>]) {
-    let mut ports = BTreeMap::new();
+    let mut port_counts = BTreeMap::new();
     for section in balancers.iter().filter_map(|balancer| balancer.affinity_of) {
-        *ports.entry(section.id).or_insert(0) += 1;
+        *port_counts.entry(section.id).or_insert(0) += 1;
     }
 
     for balancer in balancers {
         if let Some(section) = balancer.affinity_of
-            && ports[&section.id] > 1
+            && port_counts[&section.id] > 1
         {
             if !balancer.needs_proxy {
                 section.differs("uses the TCP proxy, to give a client one server on all its ports");
@@ -149,7 +156,9 @@ impl Choice {
 
     /// Replaces or reports what the kernel cannot do.
     fn adapt_to_kernel(&mut self, sections: Sections<'_, '_>, lines: &[Options<'_>]) {
-        if self.algorithm.take().is_some() {
+        // Only `source` gets here, since the other algorithms need the proxy. Session affinity replaces it.
+        if self.algorithm.is_some() {
+            self.algorithm = None;
             self.has_affinity = true;
             sections.backend.section.differs(
                 "a client does not return to a server that has recovered, and may get other servers on the ports \
@@ -167,6 +176,7 @@ impl Choice {
         }
     }
 
+    /// Reads `balance` and the stick rules. It also sorts backups last, and adjusts `servers` to express the choice.
     fn read(
         backend: &Proxy<'_>,
         lines: &[Options<'_>],
@@ -180,11 +190,11 @@ impl Choice {
 
         let candidates =
             servers.iter().filter(|server| !server.is_backup || choice.uses_all_backups);
-        let has_choice = candidates.count() > 1
+        let has_several_candidates = candidates.count() > 1
             || lines.iter().any(|options| options.line.is("server-template"));
         if let Some(balance) = backend.get("balance") {
             balance.take_all();
-            if has_choice {
+            if has_several_candidates {
                 choice.apply_balance(balance, lines, servers)?;
             }
         }
@@ -201,6 +211,7 @@ impl Choice {
         Ok(choice)
     }
 
+    /// Sets the algorithm that `balance` names. Round robin and random need none.
     fn apply_balance(
         &mut self,
         balance: &Statement,
@@ -215,6 +226,7 @@ impl Choice {
                 balance.differs("clients are hashed to other servers than by HAProxy");
             }
             ("leastconn", _) => self.algorithm = Some("leastconn"),
+            // Without limits, `first` always picks the first server that is up, as a list of backups does.
             ("first", _) if !lines.iter().any(|options| options.has("maxconn")) => {
                 for server in servers.iter_mut().skip(1) {
                     server.is_backup = true;
@@ -227,14 +239,18 @@ impl Choice {
         Ok(())
     }
 
+    /// Converts `stick on KEY`: the client's address gives session affinity, and a constant key a single server.
     fn apply_stick_rule(
         &mut self,
         stick: &Statement,
         backend: &Proxy<'_>,
         servers: &mut [Server<'_>],
     ) -> Result<()> {
-        match (stick.peek(2), stick.words.len()) {
-            ("src", 3) => {
+        // Further words would be a table or a condition.
+        let ends_after_key = stick.words.len() == 3;
+
+        match stick.peek(2) {
+            "src" if ends_after_key => {
                 let expiry = stick_table_expiry(backend)?;
                 if expiry.is_some_and(|expiry| expiry > MAX_AFFINITY_TIMEOUT) {
                     stick.differs("a client's backend is remembered for 24 hours at most");
@@ -245,7 +261,7 @@ impl Choice {
                 self.has_affinity = true;
             }
             // All clients share one entry, which keeps even a backup in use.
-            ("dst" | "dst_port" | "be_id" | "int(1)", 3) => {
+            "dst" | "dst_port" | "be_id" | "int(1)" if ends_after_key => {
                 for server in servers {
                     server.is_backup = false;
                 }

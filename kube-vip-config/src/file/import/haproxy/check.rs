@@ -14,6 +14,10 @@ use crate::file::import::balancer::smtp;
 use crate::file::import::map::Map;
 use crate::file::import::statement::Statement;
 
+/// A shorter `timeout check` is replaced by the period.
+const MIN_TIMEOUT_MS: u128 = 100;
+
+/// Builds a server's `healthCheck` from its own options and the backend's check rules.
 pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u16) -> Result<Map> {
     let option = backend.get(CHECKS).inspect(|option| option.take_all());
     let rules = rules(backend, option);
@@ -35,10 +39,11 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
     let period = server.time("inter")?.unwrap_or(Duration::from_secs(2));
     let timeout = backend.get("timeout check").map(|line| line.parse::<Time>(2)).transpose()?;
     let timeout = match timeout {
-        Some(Time(timeout)) if timeout.as_millis() >= 100 => timeout,
+        Some(Time(timeout)) if timeout.as_millis() >= MIN_TIMEOUT_MS => timeout,
         _ => period,
     };
     let is_http = option.is_some_and(|option| option.is("option httpchk"));
+    // An HTTP check has set `host` already.
     let server_name = if connection.is_tls && !is_http { connection.name } else { None };
 
     Ok(check
@@ -72,6 +77,7 @@ fn protocol_keys(
             http(check, option, rules, connection.name.clone())
         }
         "smtpchk" => {
+            // The words are `option smtpchk HELLO DOMAIN`.
             let greeting =
                 option.words.get(2..4).map_or("HELO localhost".into(), |words| words.join(" "));
             Ok(smtp(plain, &greeting))
@@ -80,6 +86,7 @@ fn protocol_keys(
         "redis-check" => Ok(Map::check(server, "redis")),
         _ if connection.is_tls => Err(out_of_scope(option, "this check over TLS")),
         "ssl-hello-chk" => Ok(Map::check(server, "tls-hello")),
+        // The fourth word of these two options follows `user`.
         "mysql-check" => Ok(Map::check(server, "mysql").text("user", option.words.get(3))),
         "pgsql-check" => Ok(Map::check(server, "postgresql").text("user", option.words.get(3))),
         _ => Err(out_of_scope(option, "this check")),
@@ -98,6 +105,7 @@ fn rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a Stateme
         .matching(keyword)
         .filter(|rule| !["comment", "send-state"].contains(&rule.peek(1)))
         .collect();
+    // Ids follow the order of the file, and `defaults` comes before the section.
     let is_own = |line: &Statement| line.id > backend.section.id;
     if is_own(option) || rules.iter().any(|rule| is_own(rule)) {
         rules.retain(|rule| is_own(rule));
@@ -106,7 +114,7 @@ fn rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a Stateme
     // Reading a word marks it as imported.
     for rule in &rules {
         let _ = rule.word(1);
-        let _ = rule.argument::<String>(2, "comment");
+        let _ = rule.ignore_argument(2, "comment");
     }
     rules
 }
@@ -119,7 +127,9 @@ struct Connection {
 }
 
 impl Connection {
+    /// Reads how the check connects from the server's options, which a leading `connect` rule overrides.
     fn read(server: &Options<'_>, rules: &[&Statement]) -> Result<Self> {
+        // A check without its own port or address uses the PROXY protocol as the server's traffic does.
         let is_like_traffic = !server.has("port") && !server.has("addr");
         let check_protocol = server.proxy_protocol().unwrap_or("v1");
         let proxy_protocol = if server.has("check-send-proxy") {
@@ -143,8 +153,8 @@ impl Connection {
             }
 
             let inherits = rule.option(2, "default").is_some();
-            rule.option(2, "linger");
-            rule.argument::<String>(2, "alpn")?;
+            rule.ignore_option(2, "linger");
+            rule.ignore_argument(2, "alpn")?;
             let proxy_protocol = if rule.option(2, "send-proxy").is_some() {
                 Some(check_protocol)
             } else if inherits {
@@ -155,7 +165,7 @@ impl Connection {
 
             connection = Self {
                 port: rule.argument(2, "port")?.or(connection.port),
-                is_tls: rule.option(2, "ssl").is_some() || inherits && connection.is_tls,
+                is_tls: rule.option(2, "ssl").is_some() || (inherits && connection.is_tls),
                 name: rule.argument(2, "sni")?.or(connection.name),
                 proxy_protocol,
             };
@@ -164,6 +174,7 @@ impl Connection {
     }
 }
 
+/// Adds the `tcp-check` rules to `check`, as steps that send or expect.
 fn dialogue(check: Map, rules: &[&Statement]) -> Result<Map> {
     let mut steps = Vec::new();
     for rule in rules {
@@ -178,13 +189,15 @@ fn dialogue(check: Map, rules: &[&Statement]) -> Result<Map> {
     Ok(check.list("steps", steps))
 }
 
+/// Adds the request and expectations of `option httpchk` and its `http-check` rules to `check`.
 fn http(
     mut check: Map,
     option: &Statement,
     rules: &[&Statement],
-    name: Option<String>,
+    server_name: Option<String>,
 ) -> Result<Map> {
     let mut request = Request::of_option(option);
+    // Each expected status narrows this list of all statuses.
     let mut statuses = Vec::from_iter(100..600);
     let mut expects_body = false;
     for rule in rules {
@@ -214,12 +227,15 @@ fn http(
         option.differs(format!("the check asks for {}", crate::text::quote(&path)));
     }
 
-    // HAProxy makes up no Host header. A server that accepts that speaks HTTP/1.0, where our check sends none either.
-    let has_host = option.words.len() > 5 || headers.iter().any(|header| is_host_header(header));
+    // The words are `option httpchk METHOD URI VERSION HOST`.
+    let option_host = option.words.get(5);
+
+    // HAProxy adds no Host header by itself. Our check omits it only in HTTP/1.0.
+    let has_host = option_host.is_some() || headers.iter().any(|header| is_host_header(header));
     let version = if is_http_1_1 && has_host { None } else { Some("HTTP/1.0") };
 
     // `host` is the TLS server name too, so a Host header beside another name stays a header.
-    let host = if name.is_none() { take_host(&mut headers) } else { None };
+    let host = if server_name.is_none() { take_host(&mut headers) } else { None };
 
     let has_expectation = rules.iter().any(|rule| rule.peek(1) == "expect");
     let ranges = if has_expectation { status_ranges(&statuses) } else { Vec::new() };
@@ -227,7 +243,7 @@ fn http(
     Ok(check
         .text("method", (method != "GET").then_some(method))
         .text("path", Some(path))
-        .text("host", host.or(option.words.get(5).cloned()).or(name))
+        .text("host", host.or(option_host.cloned()).or(server_name))
         .texts("headers", headers)
         .texts("status", ranges)
         .text("httpVersion", version))
@@ -269,7 +285,7 @@ struct Request {
 }
 
 impl Request {
-    /// Reads `option httpchk`.
+    /// Reads `option httpchk [[METHOD] URI [VERSION]]`.
     fn of_option(option: &Statement) -> Self {
         let (method, path) = match &option.words[2..] {
             [] => ("OPTIONS".to_owned(), "/".to_owned()),
@@ -297,6 +313,7 @@ impl Request {
             self.is_http_1_1 = version != "HTTP/1.0";
         }
 
+        // Each header is `hdr NAME VALUE`. `word` marks `hdr` as imported.
         for index in 2..rule.words.len() {
             if rule.peek(index) == "hdr" && rule.word(index).is_ok() {
                 let name = rule.word(index + 1)?;
@@ -328,6 +345,7 @@ impl<'a> Expectation<'a> {
         Ok(Self { rule, is_negated: rule.peek(2).starts_with('!'), kind, value })
     }
 
+    /// Adds the key that expects or rejects this text, bytes or pattern.
     fn add_to(&self, map: Map) -> Result<Map> {
         let regex = match self.kind {
             "string" if !self.is_negated => return Ok(map.text("expect", Some(self.value))),
@@ -345,6 +363,7 @@ impl<'a> Expectation<'a> {
         pattern.compile().map_err(|_| out_of_scope(self.rule, "this regular expression"))
     }
 
+    /// Keeps only the statuses that pass this expectation, and fails if none does.
     fn narrow(&self, statuses: &mut Vec<u16>) -> Result<()> {
         let regex = if self.kind == "rstatus" { Some(self.regex()?) } else { None };
         statuses.retain(|status| {

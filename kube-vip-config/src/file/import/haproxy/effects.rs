@@ -96,6 +96,7 @@ pub(super) fn needs_haproxy(statement: &Statement, is_http: bool) -> bool {
     statement.is(OF_ANY_MODE) && !statement.is(HARMLESS) || is_http && statement.is(OF_HTTP)
 }
 
+/// What omitting a directive changes; `None` if it is unknown.
 pub(in crate::file::import) fn effect(statement: &Statement) -> Effect {
     if statement.is("program|log-forward") {
         return Some((Breaking, "this ends with HAProxy; run it in another way"));

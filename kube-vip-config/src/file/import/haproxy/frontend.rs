@@ -48,6 +48,7 @@ struct Binding {
     has_v6only: bool,
 }
 
+/// Adds a frontend's load balancers to the draft, and records in `known` what becomes of its ports and pages.
 pub(super) fn convert<'a>(
     frontend: &Proxy<'a>,
     backends: &BTreeMap<&str, Proxy<'a>>,
@@ -75,6 +76,7 @@ pub(super) fn convert<'a>(
     section.take_all();
     backend.section.take_all();
 
+    // Scripts that fetch the statistics page will fail. The path `/` would match nearly any script.
     for line in sections.statements() {
         if is_http && line.is("stats uri") && line.peek(2).len() > 1 {
             known.closed_paths.insert(line.peek(2).to_lowercase());
@@ -145,9 +147,10 @@ fn listener<'a>(
     binding: &Binding,
     draft: &mut Draft<'a>,
 ) -> Balancer<'a> {
-    // HAProxy never held an address, so another program may.
+    // Each address is either a VIP or one to listen on.
+    // HAProxy never held an address, so another program may: a new VIP is adopted only with `--vip`.
     let (vips, listen) = binding.addresses.iter().partition(|address| {
-        draft.vips.contains(address) || draft.has_flag("vip") && draft.adopts(section, **address)
+        draft.vips.contains(address) || (draft.has_flag("vip") && draft.adopts(section, **address))
     });
     let is_ipv6_only =
         binding.has_v6only && !binding.addresses.contains(&Ipv4Addr::UNSPECIFIED.into());
@@ -171,6 +174,7 @@ fn binds(section: &Statement) -> impl Iterator<Item = (&Statement, usize)> {
         .chain(section.peek(2).contains(':').then_some((section, 2)))
 }
 
+/// Reads the `bind` lines, and groups their addresses by port. Only a large range stays one entry.
 fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRange, Binding>> {
     let mut ports: BTreeMap<PortRange, Binding> = BTreeMap::new();
     for (bind, index) in binds(section) {
@@ -179,7 +183,7 @@ fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRang
         for text in bind.word(index)?.split(',') {
             let (host, range) = split_address(text);
             let address = match host {
-                "" | "*" if text.starts_with("ipv6@") => "::".parse().ok(),
+                "" | "*" if text.starts_with("ipv6@") => Some(Ipv6Addr::UNSPECIFIED.into()),
                 "" | "*" | "0" => Some(Ipv4Addr::UNSPECIFIED.into()),
                 _ => host.parse().ok().or_else(|| draft.environment.resolve(host)),
             };
@@ -214,6 +218,7 @@ fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRang
     Ok(ports)
 }
 
+/// Refuses the options of a `bind` line that need HAProxy, reports `maxconn`, and ignores tuning.
 fn import_bind_options(bind: &Statement) -> Result<()> {
     for option in ["ssl", "accept-proxy", "accept-netscaler-cip", "interface", "namespace", "proto"]
     {
@@ -227,11 +232,11 @@ fn import_bind_options(bind: &Statement) -> Result<()> {
     }
 
     for tuning in ["v4v6", "transparent", "defer-accept", "tfo"] {
-        bind.option(2, tuning);
+        bind.ignore_option(2, tuning);
     }
     for tuning in ["name", "id", "backlog", "process", "thread", "shards", "nice", "tcp-ut", "alpn"]
     {
-        bind.argument::<String>(2, tuning)?;
+        bind.ignore_argument(2, tuning)?;
     }
     Ok(())
 }

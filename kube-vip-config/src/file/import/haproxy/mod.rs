@@ -63,6 +63,7 @@ struct Proxy<'a> {
 }
 
 impl<'a> Proxy<'a> {
+    /// Appends a section's directives to those of its `defaults`. `no option X` removes an earlier `option X`.
     fn new(section: &'a Statement, defaults: Option<&Self>) -> Self {
         let mut statements =
             defaults.map(|defaults| defaults.statements.clone()).unwrap_or_default();
@@ -92,6 +93,7 @@ impl<'a> Proxy<'a> {
     }
 }
 
+/// Converts all frontends. If one needs HAProxy, the draft is restored and the result is [`Fate::Kept`].
 pub(super) fn convert<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
     if file.is_empty() {
         return Ok(Fate::Unknown);
@@ -105,6 +107,7 @@ pub(super) fn convert<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Resul
     })
 }
 
+/// Resolves each section's `defaults`, and converts the enabled frontends with their backends.
 fn replace<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
     let mut defaults = Vec::new();
     let mut frontends = Vec::new();

@@ -33,22 +33,24 @@ impl<'a> Sections<'a, '_> {
         self.is_http() && self.statements().any(|statement| statement.is("option forwardfor"))
     }
 
-    /// `is_sticky`: a client belongs to one server.
+    /// Adds the keys that only a proxy has. `is_sticky` says that a client belongs to one server.
     pub(super) fn add_proxy_keys(self, map: Map, is_sticky: bool) -> Result<Map> {
         let retries = self.backend.get("retries").map(|line| line.parse::<u32>(1)).transpose()?;
         let redispatch = self.backend.get("option redispatch|redispatch");
         if let Some(line) = redispatch {
             line.take_all();
         }
-        let redispatches =
-            redispatch.is_some_and(|line| line.peek(2) != "0") && !self.repeats_choice();
+        // `option redispatch 0` turns redispatching off.
+        let is_redispatch_on = redispatch.is_some_and(|line| line.peek(2) != "0");
+        let redispatches = is_redispatch_on && !self.repeats_choice();
+        let stays_on_failed_server = is_sticky && !redispatches;
 
         let timeouts = self.timeouts()?;
         let map = map
             .text("mode", self.is_http().then_some("http"))
             .nested("timeouts", (!timeouts.is_empty()).then_some(timeouts))
             .number("retries", Some(retries.unwrap_or(RETRIES).min(MAX_RETRIES)))
-            .flag("redispatch", (is_sticky && !redispatches).then_some(false))
+            .flag("redispatch", stays_on_failed_server.then_some(false))
             .text("accessLog", self.logs().then_some("text"));
         self.add_forwarded_for(map)
     }
@@ -60,6 +62,7 @@ impl<'a> Sections<'a, '_> {
         hashes && !self.statements().any(|line| line.is("hash-type consistent"))
     }
 
+    /// Converts the `timeout` directives, and their older spellings, to the keys of `timeouts`.
     fn timeouts(self) -> Result<Map> {
         let Self { frontend, backend, .. } = self;
         let mut rows = vec![
@@ -81,7 +84,9 @@ impl<'a> Sections<'a, '_> {
         let mut map = Map::of(frontend.section);
         for (key, line) in rows {
             let Some(line) = line else { continue };
-            let Time(time) = line.parse(if line.is("timeout") { 2 } else { 1 })?;
+            // The forms are `timeout client 5s` and the older `clitimeout 5s`.
+            let value_index = if line.is("timeout") { 2 } else { 1 };
+            let Time(time) = line.parse(value_index)?;
 
             // Zero means no timeout.
             if !time.is_zero() {
@@ -91,10 +96,17 @@ impl<'a> Sections<'a, '_> {
         Ok(map)
     }
 
+    /// Whether the frontend logs its connections. If so, it also reports that the format differs.
     fn logs(self) -> bool {
         let mut logs = false;
         for line in self.frontend.matching("log|no log") {
-            logs = line.is("log") && (logs || self.has_global_log || !line.is("log global"));
+            if !line.is("log") {
+                // `no log` cancels the earlier lines.
+                logs = false;
+            } else if self.has_global_log || !line.is("log global") {
+                // `log global` has a destination only if the section `global` names one.
+                logs = true;
+            }
         }
 
         let format =
@@ -105,6 +117,7 @@ impl<'a> Sections<'a, '_> {
         logs
     }
 
+    /// Converts `option forwardfor`, with the exceptions of both sections.
     fn add_forwarded_for(self, map: Map) -> Result<Map> {
         if !self.forwards_client_address() {
             return Ok(map);

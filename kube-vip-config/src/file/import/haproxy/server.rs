@@ -39,6 +39,7 @@ pub(super) struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
+    /// Reads the options of each `server` and `server-template` line of a backend.
     pub(super) fn of_servers(backend: &Proxy<'a>) -> Result<Vec<Self>> {
         let mut all = Vec::new();
         let mut defaults = BTreeMap::new();
@@ -63,9 +64,11 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// Unknown words stay unmarked, and so are reported.
+    /// Records the line's options over the inherited ones. `word` marks a word as imported; unknown words stay
+    /// unmarked, and so are reported.
     fn read(&mut self) -> Result<()> {
         let line = self.line;
+        // The words up to the address must exist.
         for index in 0..=self.address_index() {
             line.word(index)?;
         }
@@ -81,7 +84,9 @@ impl<'a> Options<'a> {
             } else if is_listed(FLAGS, name) {
                 self.values.insert(line.word(index)?, (line, index));
             } else if is_listed(WITH_VALUE, name) {
-                line.word(indices.next().unwrap_or(index + 1))?;
+                // The value is no option itself, so the loop skips it. `word` fails if it is missing.
+                let value_index = indices.next().unwrap_or(index + 1);
+                line.word(value_index)?;
                 self.values.insert(line.word(index)?, (line, index + 1));
             }
         }
@@ -117,6 +122,7 @@ fn is_listed(list: &str, word: &str) -> bool {
     list.split(' ').any(|listed| listed == word)
 }
 
+/// Converts a server with its health check, or fails if it needs HAProxy. `ports` are the frontend's.
 pub(super) fn convert<'a>(
     options: &Options<'a>,
     backend: &Proxy<'a>,
@@ -131,7 +137,7 @@ pub(super) fn convert<'a>(
 
     let address = statement.peek(options.address_index());
     let (host, port) = split_address(address);
-    let follows_port = port.is_empty() && !ports.is_single();
+    let uses_client_port = port.is_empty() && !ports.is_single();
     let port = match server_port(port, ports) {
         Some(port) if is_usable_host(host, draft) => port,
         _ => return Err(out_of_scope(statement, format!("the address {}", quote(address)))),
@@ -149,7 +155,7 @@ pub(super) fn convert<'a>(
     Ok(Server {
         statement,
         host: host.to_owned(),
-        port: (!follows_port).then_some(port),
+        port: (!uses_client_port).then_some(port),
         max_connections: max_connections.map(|limit| limit.min(MAX_CONNECTION_LIMIT)),
         weight,
         is_backup: options.has("backup"),

@@ -41,6 +41,7 @@ impl<'a> Scopes<'a> {
     }
 }
 
+/// Converts the most telling checker of a `real_server` to a `healthCheck`; `None` if it has none.
 pub(super) fn convert(
     server: &Statement,
     service: &Statement,
@@ -61,6 +62,7 @@ pub(super) fn convert(
     let period = scopes.time("delay_loop")?.unwrap_or(Duration::from_secs(60));
     let mut timeout = scopes.time("connect_timeout")?.unwrap_or(Duration::from_secs(5));
     let mut default_retries = 1;
+    // `SMTP_CHECK` may have its address and port in a `host` block.
     let target = block.child("host").unwrap_or(block);
 
     let check = if block.peek(0) == "MISC_CHECK" {
@@ -84,10 +86,12 @@ pub(super) fn convert(
         .unwrap_or(default_retries);
     let default_delay = Duration::from_secs(if block.is("SSL_GET|HTTP_GET") { 3 } else { 1 });
     let retry_delay = scopes.time("delay_before_retry")?.unwrap_or(default_delay);
+    // The server's line is `real_server ADDRESS PORT`. A check needs a port only if that is not the backend's.
     let port = target.value("connect_port")?.or(server.peek(2).parse().ok());
+    let own_port = port.filter(|port: &u16| *port != 0 && *port != address.port());
 
     let check = check
-        .number("port", port.filter(|port: &u16| ![0, address.port()].contains(port)))
+        .number("port", own_port)
         .duration("period", Some(period))
         .text("periodFrom", Some("end"))
         .duration("fastPeriod", (retries > 0).then_some(retry_delay))
@@ -118,6 +122,7 @@ fn network_check(scopes: Scopes<'_>, address: SocketAddr) -> Result<Map> {
     }
 }
 
+/// Adds the path and expectations of the checker's first `url`. `host_scope` has the inherited `virtualhost`.
 fn http(check: Map, block: &Statement, host_scope: &Statement) -> Result<Map> {
     let mut urls = block.all("url");
     let Some(url) = urls.next() else { return Ok(check) };

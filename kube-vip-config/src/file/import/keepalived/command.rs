@@ -12,6 +12,9 @@ use crate::file::import::statement::Statement;
 /// A script is copied into every group that uses it.
 const MAX_COMMAND_BYTES: usize = 4096;
 
+/// Searching this much of a script counts as one entry against the import's limit.
+const FILE_BYTES_PER_ENTRY: usize = 4096;
+
 /// The user of scripts that name none, if it exists.
 const DEFAULT_USER: &str = "keepalived_script";
 
@@ -23,6 +26,7 @@ pub(super) struct Script<'a> {
 }
 
 impl<'a> Script<'a> {
+    /// Reads a directive's command line, and the script files that its first two words name.
     pub(super) fn read(statement: &'a Statement, draft: &mut Draft<'_>) -> Result<Self> {
         let line = statement.word(1)?;
         ensure!(
@@ -41,6 +45,7 @@ impl<'a> Script<'a> {
         Ok(script)
     }
 
+    /// Appends a text file's lines to `code`, without comments, or records that the file cannot be read.
     fn append_file(&mut self, path: &str, draft: &mut Draft<'_>) -> Result<()> {
         let files = draft.environment.glob(Path::new(path));
         let bytes = files.first().and_then(|file| draft.environment.read(file).ok());
@@ -48,7 +53,7 @@ impl<'a> Script<'a> {
         self.is_unreadable |= bytes.is_none() && !is_system_program;
 
         let bytes = bytes.unwrap_or_default();
-        draft.reserve(self.statement, bytes.len() >> 12)?;
+        draft.reserve(self.statement, bytes.len() / FILE_BYTES_PER_ENTRY)?;
         let is_binary = bytes.contains(&0);
         if is_binary {
             return Ok(());
@@ -104,6 +109,7 @@ impl<'a> Script<'a> {
     /// Whether some command applies one of the verbs to a daemon.
     pub(super) fn acts_on(&self, daemon: &str, verbs: &[&str]) -> bool {
         self.code.split(['\n', ';']).any(|line| {
+            // Paths are reduced to their last component.
             let words: Vec<_> = line
                 .split(|c: char| c.is_whitespace() || "`'\"()".contains(c))
                 .filter_map(|word| word.rsplit('/').next())
@@ -119,7 +125,9 @@ impl<'a> Script<'a> {
         })
     }
 
-    /// The command line. `account` holds the user and group that the script itself names.
+    /// The command line for kube-vip, under `setpriv` unless it runs as root. It also reports what may break the script.
+    ///
+    /// `account` holds the user and group that the script itself names.
     pub(super) fn command(
         &self,
         account: &[String],
@@ -135,6 +143,7 @@ impl<'a> Script<'a> {
         }
 
         let line = wrap_in_shell(statement.peek(1));
+        // The script's own account comes first, then `script_user`, and then the default user if that exists.
         let default_account = match draft.environment.group_of(DEFAULT_USER) {
             Some(_) => vec![DEFAULT_USER.to_owned()],
             None => Vec::new(),

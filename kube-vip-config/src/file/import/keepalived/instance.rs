@@ -55,6 +55,8 @@ impl<'a> Globals<'a> {
     }
 }
 
+/// Converts an instance without its scripts, and adds its VIPs, routes and hosts to the draft. `None` if it has no
+/// usable VIP.
 pub(super) fn convert(
     instance: &Statement,
     globals: &Globals<'_>,
@@ -74,6 +76,7 @@ pub(super) fn convert(
     vips.extend(&unadvertised);
 
     let version = instance.value("version")?.or(globals.version);
+    // IPv6 always uses version 3, and IPv4 defaults to version 2.
     let version = if is_ipv4 { version } else { None };
     let is_version_2 = is_ipv4 && version != Some(3);
     let source = source(instance)?;
@@ -86,6 +89,7 @@ pub(super) fn convert(
     let is_strict = switch(instance, "strict_mode").unwrap_or(globals.is_strict);
     let interval = interval(instance, is_version_2)?;
     let multicast_group = instance.value("mcast_dst_ip")?.or(globals.multicast_group(is_ipv4));
+    // The first instance with unicast peers names the hosts.
     if let Some(source) = source
         && !peers.is_empty()
         && !is_link_local(source)
@@ -94,7 +98,9 @@ pub(super) fn convert(
     }
 
     let (preempt, delay) = preemption(instance, is_strict)?;
-    let is_primary = *draft.interface.get_or_insert_with(|| interface.clone()) == interface;
+    // The first instance's interface becomes that of the file.
+    let primary_interface = draft.interface.get_or_insert_with(|| interface.clone());
+    let is_primary = *primary_interface == interface;
     let omits_pseudo_header =
         switch(instance, "v3_checksum_as_v2").unwrap_or(globals.omits_pseudo_header);
     let mut vip_interfaces = Map::of(instance);
@@ -181,9 +187,9 @@ fn addresses<'a>(
         }
 
         for cosmetic in ["label", "brd", "broadcast", "scope", "preferred_lft"] {
-            entry.argument::<String>(1, cosmetic)?;
+            entry.ignore_argument(1, cosmetic)?;
         }
-        entry.option(1, "nodad");
+        entry.ignore_option(1, "nodad");
         if entry.option(1, "no_track").is_some() && device != interface {
             entry.differs(format!("a failure of {device} moves the group's VIPs"));
         }
@@ -200,7 +206,8 @@ fn address(statement: &Statement, index: usize) -> Result<IpNet> {
     statement.parse(index).or_else(|_| statement.parse::<IpAddr>(index).map(IpNet::from))
 }
 
-/// keepalived sends none with version 3, in strict mode, or without a valid `auth_type`.
+/// The password in the instance's advertisements. keepalived sends none with version 3, in strict mode, or without a
+/// valid `auth_type`.
 fn password(instance: &Statement, is_sent: bool) -> Result<Option<String>> {
     let Some(block) = instance.child("authentication") else { return Ok(None) };
     match block.value::<String>("auth_type")?.as_deref() {

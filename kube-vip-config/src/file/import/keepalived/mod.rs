@@ -35,6 +35,7 @@ struct Context<'a> {
 }
 
 impl<'a> Instances<'a> {
+    /// Reads the global settings, and converts each `vrrp_instance` as far as that does not depend on HAProxy.
     pub(super) fn read(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Self> {
         let globals = Globals::read(file)?;
 
@@ -56,6 +57,7 @@ impl<'a> Instances<'a> {
         Ok(Self { file, globals, groups })
     }
 
+    /// Completes the groups with their scripts, and converts the virtual servers.
     pub(super) fn convert(self, haproxy: &Fate, draft: &mut Draft<'a>) -> Result<()> {
         let context = Context { file: self.file, globals: &self.globals, haproxy };
         for (instance, group) in self.groups {

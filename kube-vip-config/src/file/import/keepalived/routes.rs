@@ -9,6 +9,7 @@ use crate::file::import::messages::Level;
 use crate::file::import::statement::Statement;
 use crate::text::yaml::Node;
 
+/// Converts an entry to a route that follows `vip`; `None` if it uses a keyword without a counterpart.
 pub(super) fn convert(entry: &Statement, vip: IpAddr) -> Result<Option<Node>> {
     entry.take_all();
 
@@ -22,7 +23,10 @@ pub(super) fn convert(entry: &Statement, vip: IpAddr) -> Result<Option<Node>> {
 
         match word {
             "to" | "no_track" => {}
-            "scope" | "proto" | "protocol" => drop(words.next()),
+            "scope" | "proto" | "protocol" => {
+                // These are ignored, with their values.
+                words.next();
+            }
             "via" | "gw" => route = route.text("via", words.next()),
             "dev" | "oif" => route = route.text("interface", words.next()),
             "src" => route = route.text("source", words.next()),

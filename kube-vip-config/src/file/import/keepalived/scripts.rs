@@ -21,6 +21,17 @@ const NOTIFY_KEYS: [(&str, &str); 5] = [
     ("notify", "notify"),
 ];
 
+/// How often kube-vip looks for a tracked process.
+const PROCESS_PERIOD_MS: u128 = 500;
+
+/// The largest `fall` that a delay is converted to.
+const MAX_FALL: u128 = 100;
+
+const DEFAULT_PRIORITY: u8 = 100;
+
+/// Priority 255 is reserved for the owner of the addresses (RFC 5798 §5.2.4).
+const MAX_BACKUP_PRIORITY: i32 = 254;
+
 /// A `vrrp_sync_group`.
 struct SyncGroup<'a> {
     block: &'a Statement,
@@ -52,6 +63,7 @@ impl<'a> SyncGroup<'a> {
     }
 }
 
+/// Adds an instance's priority, sync group, trackers and notify scripts to its group.
 pub(super) fn add_to(
     group: Map,
     instance: &Statement,
@@ -64,15 +76,20 @@ pub(super) fn add_to(
     let mut trackers = Trackers { context, maps: Vec::new(), bonus: 0, has_haproxy: false };
     trackers.add(instance, uses_weights, draft)?;
     if let Some(sync_group) = &sync_group {
-        trackers.add(sync_group.block, true, draft)?;
+        // The sync group's own trackers always keep their weights.
+        let uses_weights = true;
+        trackers.add(sync_group.block, uses_weights, draft)?;
     }
+    // While HAProxy serves the ports, the VIP must leave a host on which it has stopped.
     if matches!(context.haproxy, Fate::Kept(_)) && !trackers.has_haproxy {
         trackers.maps.push(Map::default().text("process", Some("haproxy")).number("fall", Some(3)));
     }
 
-    let priority = i32::from(instance.value::<u8>("priority")?.unwrap_or(100));
+    // The weights of omitted checks raise the priority, but never to that of the address owner.
+    let configured = i32::from(instance.value::<u8>("priority")?.unwrap_or(DEFAULT_PRIORITY));
+    let priority = (configured + trackers.bonus).min(configured.max(MAX_BACKUP_PRIORITY));
     let group = group
-        .number("priority", Some((priority + trackers.bonus).min(priority.max(254))))
+        .number("priority", Some(priority))
         .text("syncGroup", sync_group.as_ref().map(|sync_group| sync_group.block.peek(1)))
         .list("track", trackers.maps.into_iter().map(Map::node));
 
@@ -81,6 +98,7 @@ pub(super) fn add_to(
     add_notify_keys(group, instance, led_group.map(|sync_group| sync_group.block), context, draft)
 }
 
+/// Adds the notify scripts of an instance, and those of the sync group that it is the first member of.
 fn add_notify_keys(
     mut group: Map,
     instance: &Statement,
@@ -95,6 +113,7 @@ fn add_notify_keys(
             && let Some(state) = keyword.strip_prefix("notify_")
         {
             lines.extend(notify(sync_group, keyword, context, draft)?);
+            // A sync group's general script runs for each state, with keepalived's arguments: type, name, state, priority.
             if let Some(line) = notify(sync_group, "notify", context, draft)? {
                 let arguments =
                     shell_words::join(["GROUP", sync_group.peek(1), &state.to_uppercase(), "0"]);
@@ -108,6 +127,7 @@ fn add_notify_keys(
     Ok(group.text("notifyTimeout", has_notify.then_some("none")))
 }
 
+/// The command line of a block's notify script; `None` if it has none, or if the script only controls HAProxy.
 fn notify(
     block: &Statement,
     keyword: &str,
@@ -149,6 +169,8 @@ struct Trackers<'a> {
 }
 
 impl Trackers<'_> {
+    /// Adds the interfaces, scripts and processes that a block tracks.
+    ///
     /// Without `uses_weights`, as in a sync group, keepalived drops weighted scripts and the weights of interfaces.
     fn add(&mut self, block: &Statement, uses_weights: bool, draft: &mut Draft<'_>) -> Result<()> {
         for entry in block.entries("track_interface") {
@@ -203,11 +225,13 @@ impl Trackers<'_> {
         } else if let Some(map) = map {
             self.maps.push(map.text("name", Some(entry.peek(0))).number("weight", weight));
         } else {
+            // The check of HAProxy is omitted, and counts as always passing.
             self.bonus += i32::from(weight.unwrap_or(0).max(0));
         }
         Ok(())
     }
 
+    /// Converts a `vrrp_script` to a tracker; `None` if it checks an HAProxy that kube-vip replaces.
     fn convert_script(
         &mut self,
         definition: &Statement,
@@ -221,8 +245,8 @@ impl Trackers<'_> {
 
         if script.needs_haproxy(self.context.haproxy) {
             let line = statement.peek(1);
-            let is_simple = line.ends_with(" haproxy") && !line.contains(['&', ';', '|']);
-            let level = if is_simple { Level::NoEffect } else { Level::Different };
+            let checks_only_haproxy = line.ends_with(" haproxy") && !line.contains(['&', ';', '|']);
+            let level = if checks_only_haproxy { Level::NoEffect } else { Level::Different };
             definition
                 .skip(level, "omitted, because it checks HAProxy; if it checks more, `track` that");
             return Ok(None);
@@ -252,6 +276,7 @@ impl Trackers<'_> {
         Ok(Some(map))
     }
 
+    /// Converts a `vrrp_track_process` to a tracker; `None` if it tracks an HAProxy that kube-vip replaces.
     fn convert_process(&mut self, definition: &Statement) -> Result<Option<Map>> {
         let statement =
             definition.child("process").ok_or_else(|| definition.error("missing `process`"))?;
@@ -263,12 +288,13 @@ impl Trackers<'_> {
         }
 
         statement.take_all();
+        // These directives need no counterpart. Looking them up marks them as imported.
         switch(definition, "full_command");
         definition.child("param_match initial|param_match exact");
 
-        // Processes are looked for twice a second.
+        // The delay becomes a number of further failed looks, after the first.
         let fall = seconds(definition, "delay|terminate_delay")?
-            .map(|delay| (delay.as_millis() / 500).min(99) as u8 + 1);
+            .map(|delay| (delay.as_millis() / PROCESS_PERIOD_MS).min(MAX_FALL - 1) as u8 + 1);
 
         let map = Map::of(statement).text("process", Some(statement.words[1..].join(" ")));
         Ok(Some(map.number("count", definition.value::<u32>("quorum")?).number("fall", fall)))

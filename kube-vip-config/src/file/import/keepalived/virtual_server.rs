@@ -13,6 +13,7 @@ use crate::file::import::map::Map;
 use crate::file::import::messages::Level;
 use crate::file::import::statement::Statement;
 
+/// Adds a load balancer to the draft for each port of a `virtual_server`.
 pub(super) fn convert<'a>(
     block: &'a Statement,
     context: Context<'_>,
@@ -28,6 +29,7 @@ pub(super) fn convert<'a>(
         block.value::<String>("protocol")?.map_or("tcp".to_owned(), |name| name.to_lowercase());
     let affinity = persistence_timeout(block)?;
     let scheduler = block.value("lb_algo|lvs_sched")?.unwrap_or("wlc".to_owned());
+    // Source and Maglev hashing keep a client on one server, unless they hash its port too.
     let hashes_clients =
         block.child("sh-port|mh-port").is_none() && ["sh", "mh"].contains(&&*scheduler);
     // Direct routing and tunnels cannot change the port.
@@ -47,7 +49,7 @@ pub(super) fn convert<'a>(
             servers.push(server(statement, block, port, keeps_port, context, draft)?);
         }
 
-        let counts_connections = schedule(block, &scheduler, &mut servers);
+        let counts_connections = apply_scheduler(block, &scheduler, &mut servers);
         // The proxy cannot listen where a local server does, and the other hosts may have one too.
         let needs_proxy = counts_connections
             && protocol == "tcp"
@@ -86,13 +88,15 @@ fn may_listen_locally(server: &Server<'_>, port: u16, draft: &Draft<'_>) -> bool
 }
 
 /// Expresses an IPVS scheduler in weights and backups. Returns whether it chooses by open connections.
-fn schedule(block: &Statement, scheduler: &str, servers: &mut [Server<'_>]) -> bool {
+fn apply_scheduler(block: &Statement, scheduler: &str, servers: &mut [Server<'_>]) -> bool {
     match scheduler {
+        // These ignore weights, except for 0.
         "rr" | "lc" => {
             for server in servers.iter_mut() {
                 server.weight = server.weight.min(1);
             }
         }
+        // Failover uses only the available server with the highest weight.
         "fo" => {
             servers.sort_by_key(|server| (server.is_backup, std::cmp::Reverse(server.weight)));
             for server in servers.iter_mut().skip(1) {
@@ -110,11 +114,13 @@ fn schedule(block: &Statement, scheduler: &str, servers: &mut [Server<'_>]) -> b
         && servers.iter().filter(|server| !server.is_backup).count() > 1
 }
 
+/// The VIPs of a `virtual_server` or of its group, by port.
 fn ports(
     block: &Statement,
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<BTreeMap<u16, Vec<IpAddr>>> {
+    // Each frontend is a statement, and the index of its address, which the port follows.
     let frontends = match block.argument::<String>(1, "group")? {
         Some(name) => {
             let group = definition(context.file, "virtual_server_group", &name);
@@ -126,8 +132,9 @@ fn ports(
     };
 
     let mut ports: BTreeMap<u16, Vec<IpAddr>> = BTreeMap::new();
-    for (entry, first) in frontends {
-        if entry.peek(first) == "fwmark" || matches!(entry.peek(first + 1), "" | "0") {
+    for (entry, address_index) in frontends {
+        let port_index = address_index + 1;
+        if entry.peek(address_index) == "fwmark" || matches!(entry.peek(port_index), "" | "0") {
             entry.skip(
                 Level::Breaking,
                 "only an address with a port can be balanced; add a load balancer for each port",
@@ -136,13 +143,13 @@ fn ports(
         }
 
         entry.take_all();
-        let addresses = range(entry.word(first)?)
+        let addresses = range(entry.word(address_index)?)
             .ok_or_else(|| entry.error("expected an IP address, or a range of up to 256"))?;
         draft.reserve(entry, addresses.len())?;
 
         for address in addresses {
             if draft.adopts(entry, address) {
-                ports.entry(entry.parse(first + 1)?).or_default().push(address);
+                ports.entry(entry.parse(port_index)?).or_default().push(address);
             } else {
                 entry.report_breaking(format!(
                     "not imported, because no vrrp_instance has {address}"
@@ -153,6 +160,7 @@ fn ports(
     Ok(ports)
 }
 
+/// Converts `real_server ADDRESS [PORT]` or `sorry_server`. With `keeps_port`, it is reached at `front_port` in any case.
 fn server<'a>(
     statement: &'a Statement,
     service: &Statement,
@@ -161,11 +169,8 @@ fn server<'a>(
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Server<'a>> {
-    let port = if statement.word(2).unwrap_or("0") == "0" || keeps_port {
-        front_port
-    } else {
-        statement.parse(2)?
-    };
+    let lacks_port = statement.word(2).unwrap_or("0") == "0";
+    let port = if lacks_port || keeps_port { front_port } else { statement.parse(2)? };
     let address = SocketAddr::new(statement.parse(1)?, port);
     // The agent puts the host's address in place of `localhost`.
     let host =
