@@ -75,6 +75,7 @@ impl Bucket {
     pub fn insert(&mut self, fingerprint: u64, value: u64) {
         self.remove(fingerprint);
 
+        // The new entry goes first, and the others move back as far as the first free place.
         let mut displaced = Entry::new(fingerprint, value);
         for entry in &mut self.entries {
             displaced = core::mem::replace(entry, displaced);
@@ -84,7 +85,7 @@ impl Bucket {
         }
     }
 
-    /// Returns the fingerprint's value, or 0. A race may have left it two entries.
+    /// Removes the fingerprint's entries, of which a race may have left two. Returns its value, or 0.
     #[inline(always)]
     pub fn remove(&mut self, fingerprint: u64) -> u64 {
         let mut value = 0;

@@ -50,6 +50,7 @@ impl Candidate {
             port,
             weight,
             tag,
+            // The candidate's permutation begins at `offset` and advances by `skip`, which is never 0.
             offset: hash.mix(1).slot(slots),
             skip: hash.mix(2).slot(slots - 1) + 1,
             credit: 0,
@@ -64,42 +65,44 @@ impl Candidate {
 pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     slots.fill(NO_MEMBER);
     candidates.sort_unstable_by_key(|candidate| (candidate.address, candidate.port));
-    let full = u32::from(candidates.iter().map(|candidate| candidate.weight).max().unwrap_or(0));
-    if full == 0 {
+    let max_weight =
+        u32::from(candidates.iter().map(|candidate| candidate.weight).max().unwrap_or(0));
+    if max_weight == 0 {
         return;
     }
     for candidate in candidates.iter_mut() {
         candidate.credit = 0;
     }
     let size = slots.len() as u32;
-    let mut free = slots.len();
-    let mut last = [0; DIRECT_SEARCH_SLOTS];
+    let mut free_count = slots.len();
+    let mut last_free = [0; DIRECT_SEARCH_SLOTS];
     loop {
         for (index, candidate) in candidates.iter_mut().enumerate() {
             // The heaviest takes a slot in each round, the others in proportion.
             candidate.credit += u32::from(candidate.weight);
-            if candidate.credit < full {
+            if candidate.credit < max_weight {
                 continue;
             }
-            candidate.credit -= full;
+            candidate.credit -= max_weight;
             let Candidate { mut offset, skip, .. } = *candidate;
-            if free > DIRECT_SEARCH_SLOTS {
+            if free_count > DIRECT_SEARCH_SLOTS {
                 // The permutation visits every slot, so this ends while one is free.
                 while slots[offset as usize] != NO_MEMBER {
                     offset = step(offset, skip, size);
                 }
             } else {
-                offset = take_first(&mut last[..free], offset, skip, size);
+                offset = take_first(&mut last_free[..free_count], offset, skip, size);
             }
             slots[offset as usize] = index as u16;
             candidate.offset = step(offset, skip, size);
-            free -= 1;
-            if free == 0 {
+            free_count -= 1;
+            if free_count == 0 {
                 return;
             }
-            if free == DIRECT_SEARCH_SLOTS {
+            if free_count == DIRECT_SEARCH_SLOTS {
+                // From here on, candidates choose from this list of the free slots.
                 let empty = (0..size).filter(|slot| slots[*slot as usize] == NO_MEMBER);
-                last.iter_mut().zip(empty).for_each(|(last, slot)| *last = slot);
+                last_free.iter_mut().zip(empty).for_each(|(entry, slot)| *entry = slot);
             }
         }
     }
@@ -118,12 +121,13 @@ fn take_first(slots: &mut [u32], offset: u32, skip: u32, size: u32) -> u32 {
 /// The inverse of `number` modulo the prime `size`, by the extended Euclidean algorithm.
 fn inverse(number: u32, size: u32) -> u64 {
     let (size, number) = (i64::from(size), i64::from(number));
-    let (mut rest, mut next) = ((size, 0), (number, 1));
+    // Each pair is a remainder, and the factor by which `number` yields it modulo `size`.
+    let (mut current, mut next) = ((size, 0), (number, 1));
     while next.0 != 0 {
-        let times = rest.0 / next.0;
-        (rest, next) = (next, (rest.0 - times * next.0, rest.1 - times * next.1));
+        let quotient = current.0 / next.0;
+        (current, next) = (next, (current.0 - quotient * next.0, current.1 - quotient * next.1));
     }
-    rest.1.rem_euclid(size).unsigned_abs()
+    current.1.rem_euclid(size).unsigned_abs()
 }
 
 const fn step(offset: u32, skip: u32, size: u32) -> u32 {

@@ -54,24 +54,28 @@ impl Default for PooledTable {
 }
 
 impl PooledTable {
-    /// `None` if the table does not fit. `pasts` may be empty if no slot has a history.
+    /// Packs a table by storing each distinct pair of slot and history once. `None` if the table does not fit. `pasts`
+    /// may be empty if no slot has a history.
     pub fn new(slots: &[Slot], locals: &[Slot], pasts: &[Past], changed: u32) -> Option<Self> {
         let mut table = Self { changed, local_count: locals.len() as u32, ..Self::default() };
         table.locals.get_mut(..locals.len())?.copy_from_slice(locals);
         // The last position of an entry by its hash, which saves most searches.
-        let (mut used, mut hints) = (0, [0_u8; 256]);
-        for (number, index) in table.indices.get_mut(..slots.len())?.iter_mut().enumerate() {
+        let (mut entry_count, mut hints) = (0, [0_u8; 256]);
+        for (slot_number, index) in table.indices.get_mut(..slots.len())?.iter_mut().enumerate() {
             let entry = Entry {
-                slot: slots[number],
-                past: pasts.get(number).copied().unwrap_or(Past::NONE),
+                slot: slots[slot_number],
+                past: pasts.get(slot_number).copied().unwrap_or(Past::NONE),
             };
             let hash = entry.slot.backend() as usize + 37 * usize::from(entry.past.nodes[0]);
             let hint = &mut hints[hash % 256];
-            if table.entries[..used].get(usize::from(*hint)) != Some(&entry) {
-                let position =
-                    table.entries[..used].iter().position(|it| *it == entry).unwrap_or(used);
+            if table.entries[..entry_count].get(usize::from(*hint)) != Some(&entry) {
+                // Find the entry, or append it.
+                let position = table.entries[..entry_count]
+                    .iter()
+                    .position(|it| *it == entry)
+                    .unwrap_or(entry_count);
                 *table.entries.get_mut(position)? = entry;
-                used = used.max(position + 1);
+                entry_count = entry_count.max(position + 1);
                 *hint = position as u8;
             }
             *index = *hint;

@@ -87,9 +87,9 @@ pub const fn is_settling(changed: u32, now: u32) -> bool {
 #[doc(hidden)]
 #[inline(always)]
 pub const fn has_changed_within(seconds: u32, changed: u32, now: u32) -> bool {
-    // `now` may be earlier than `changed`.
-    let late = now.wrapping_add(MAX_CLOCK_LAG).wrapping_sub(changed);
-    changed != 0 && late <= MAX_CLOCK_LAG + CONVERGENCE_SECONDS + seconds
+    // `now` may be earlier than `changed`, so both sides of the comparison include the lag.
+    let age_with_lag = now.wrapping_add(MAX_CLOCK_LAG).wrapping_sub(changed);
+    changed != 0 && age_with_lag <= MAX_CLOCK_LAG + CONVERGENCE_SECONDS + seconds
 }
 
 /// Slots in a line.
@@ -291,8 +291,9 @@ impl Geometry {
         changed: u32,
     ) {
         let histories = if self.histories { self.histories_start() } else { 0 };
-        let Self { slots: count, locals: here, .. } = self;
-        let header = Header { slots: count, locals: here, histories, changed, pad: [0; 12] };
+        let Self { slots: slot_count, locals: local_count, .. } = self;
+        let header =
+            Header { slots: slot_count, locals: local_count, histories, changed, pad: [0; 12] };
         lines[0] = Line { header };
         let (slot_lines, rest) = lines[1..].split_at_mut(self.locals_start() as usize - 1);
         let (local_lines, past_lines) =
