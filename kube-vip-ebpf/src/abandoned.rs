@@ -49,6 +49,7 @@ fn heartbeat_age() -> u32 {
 #[inline(always)]
 pub(crate) fn may_be_restarting() -> bool {
     const MISSED_SECONDS: u32 = 3;
+    // An age below `MISSED_SECONDS` wraps around, so one comparison checks both bounds.
     heartbeat_age().wrapping_sub(MISSED_SECONDS) < EXPIRY - MISSED_SECONDS
 }
 
@@ -64,6 +65,8 @@ extern "C" fn abandoned() -> u32 {
     check().into()
 }
 
+/// Returns the state of the agent, such as [`AGENT_RUNNING`]. Once the agent has timed out, this also sets
+/// [`UNATTENDED`], and after `abandoned_after` it stops balancing.
 #[inline(always)]
 fn check() -> u8 {
     let age = heartbeat_age();
@@ -170,8 +173,10 @@ pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSour
         {
             true
         }
+        // The kernel may still have the address that the agent has left.
         AGENT_DEAD if claim_source == ClaimSource::Kernel => false,
         AGENT_DEAD | ADDRESSES_GONE => {
+            // A successor has taken over this VIP.
             cede(address);
             true
         }

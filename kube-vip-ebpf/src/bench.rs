@@ -84,6 +84,7 @@ fn restore_headers<const TUNNEL: bool>(
     let original = ORIGINAL.get(0)?;
     let mut cursor = Cursor::new(&mut frame);
     *cursor.take()? = original.ethernet;
+    // Family 0 is ARP.
     if original.family == 0 {
         *cursor.take()? = original.arp;
         return Some(());

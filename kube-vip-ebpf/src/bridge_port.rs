@@ -35,6 +35,7 @@ pub fn handle(ctx: &TcContext) -> Option<()> {
     }
 }
 
+/// Adds the tag if `destination` passes the filter, and the frame is for the MAC address of the bridge or the VIP.
 #[inline(always)]
 fn tag<F: Family>(ctx: &TcContext, destination: F::Bytes) -> Option<()> {
     if !F::bit(destination).is_set(FILTER.get(ADDRESSES)?) {

@@ -18,6 +18,8 @@ pub(crate) fn spend_confirmed(group: Group) -> bool {
     spend_budget(group as u32, COUNTS_CONFIRMED) != 0
 }
 
+/// Counts a flow, if the group's budget counts this kind of `event`. Wakes the agent at the budget's threshold. Returns
+/// 0 if the budget is used up, and otherwise 1.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn spend_budget(group: u32, event: u32) -> u32 {
@@ -36,6 +38,7 @@ extern "C" fn spend_budget(group: u32, event: u32) -> u32 {
             let _ = LOW_BUDGETS.output(group, 0);
         }
         if flows.beyond(budget.limit).is_some() {
+            // If the agent does not make room in time, new flows are admitted and evict old ones.
             return (boot_time().saturating_sub(flows.notified) > GROWTH_TIMEOUT).into();
         }
     }

@@ -78,6 +78,7 @@ extern "C" fn has_direct_flow(hash: u64) -> u32 {
     0
 }
 
+/// Records the connection with this `hash`, for a time that depends on the [`Event`]. Returns 0 if there is no bucket.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn note_direct_flow(hash: u64, event: u32) -> u32 {
@@ -85,6 +86,7 @@ extern "C" fn note_direct_flow(hash: u64, event: u32) -> u32 {
     // SAFETY: the element stays allocated. A race between CPUs loses an entry until its connection's next packet.
     let [first, others @ ..] = unsafe { &mut (*bucket).entries };
 
+    // Take the connection's own entry, or else the one that expires first.
     let mut entry = first;
     for other in others {
         if !entry.matches(hash) && (other.matches(hash) || other.expires < entry.expires) {

@@ -86,10 +86,12 @@ pub(crate) fn pause() {
     }
 }
 
+/// Stores the record in this `half` of the cache. Returns false if nothing was stored.
 #[inline(always)]
 fn add<F: Family>(flow: &F::Tuple, backend: &F::Endpoint, half: u32) -> bool {
     let Some([addresses, ports]) = words::<F>(flow) else { return false };
     let (_, _, id) = F::parts(backend);
+    // An entry has no room for flags, a substitute port or an id of more than 16 bits.
     let excess = u32::from(backend.marks() | backend.substitute_port()) | id >> 16;
     cache_flow(addresses, ports, half, pack::<F>(backend), excess) != 0
 }

@@ -20,7 +20,8 @@ pub(crate) fn count(backend: u32, events: u32) {
     core::hint::black_box(count_handshake(backend, events));
 }
 
-/// As a global function it is verified only once. Returns 0 if the map is full.
+/// Increments the backend's counter for each bit in `events`. Returns 0 if the map is full. As a global function it is
+/// verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_handshake(backend: u32, events: u32) -> u32 {
@@ -31,6 +32,7 @@ extern "C" fn count_handshake(backend: u32, events: u32) -> u32 {
     let Some(counts) = counts else { return 0 };
     // SAFETY: the value is per-CPU, and XDP and TC run with migration and bottom halves disabled.
     let counts = unsafe { &mut *counts };
+    // The quotient is 1 if `events` has that bit and 0 otherwise, which needs no branch.
     let add = |count: &mut u32, event| *count = count.wrapping_add((events & event) / event);
     add(&mut counts.opened, OPENED);
     add(&mut counts.answered, ANSWERED);
@@ -52,6 +54,7 @@ pub(crate) fn of_repeated_syn(marks: u16) -> u32 {
 /// The events of a NAT flow whose state changes.
 #[inline(always)]
 pub(crate) fn of_nat(old: u16, new: u16, is_reply: bool) -> u32 {
+    // Each condition is 0 or 1, and selects its event by multiplication.
     let bit = |state: u16, flag: u16| u32::from((state & flag) / flag);
     let gained = new & !old;
     let is_refused = bit(gained, RESET) & bit(!old, REPLIED) & u32::from(is_reply);

@@ -82,21 +82,21 @@ pub fn confirm<F: Family>(
     flow: &F::Tuple,
     backend: &mut F::Endpoint,
     reply: &F::Tuple,
-    vip: Option<&F::Endpoint>,
+    origin: Option<&F::Endpoint>,
 ) -> bool {
     let now = maps::clock();
-    let is_reversed = vip.is_some_and(|vip| {
-        let vip = &mut vip.copy();
-        *vip.stamp() = now;
-        *vip.flags() &= !ANSWERED;
-        F::replies().insert(reply, vip, 0).is_ok()
+    let has_reply_record = origin.is_some_and(|origin| {
+        let origin = &mut origin.copy();
+        *origin.stamp() = now;
+        *origin.flags() &= !ANSWERED;
+        F::replies().insert(reply, origin, 0).is_ok()
     });
     *backend.stamp() = now;
     let backend = &*backend;
-    if F::flows().insert(flow, backend, 0).is_err() || !is_reversed {
+    if F::flows().insert(flow, backend, 0).is_err() || !has_reply_record {
         return false;
     }
-    if vip.is_some_and(|vip| vip.marks() & ANSWERED != 0) {
+    if origin.is_some_and(|origin| origin.marks() & ANSWERED != 0) {
         handshake::count(F::parts(backend).2, handshake::COMPLETED);
     }
     if !flow_cache::remove_handshake::<F>(flow) {
@@ -168,13 +168,15 @@ pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, done: u16) {
     flow_cache::remove_connection::<F>(flow);
 }
 
-/// Like [`track_close`], given the record.
+/// Applies a segment's FIN, RST and ACK bits to a flow record, and restarts its idle count. `done` has the flags that
+/// the sender's FIN sets.
 #[inline(always)]
 pub fn apply_close(record: &mut impl Record, flag_bits: u32, done: u16, now: u32) {
     let mut flags = record.marks() & !(UNACKNOWLEDGED | IDLE_STEPS);
     if flag_bits & RST_BIT != 0 {
         flags |= RESET;
     } else if flag_bits & ACK_BIT != 0 {
+        // The connection goes on, so an earlier RST was forged or stale.
         flags &= !RESET;
     }
     if flag_bits & FIN_BIT != 0 {
@@ -208,16 +210,17 @@ pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
 
 /// Records the backend's first reply and the acknowledgement expected from the client.
 #[inline(always)]
-pub fn answered<F: Family>(vip: &mut F::Endpoint, acknowledgement: u32) {
-    let events = match vip.marks() & ANSWERED {
+pub fn answered<F: Family>(origin: &mut F::Endpoint, acknowledgement: u32) {
+    let events = match origin.marks() & ANSWERED {
         0 => handshake::ANSWERED,
-        _ if vip.seen() == acknowledgement => return,
+        // The backend has repeated its answer.
+        _ if origin.seen() == acknowledgement => return,
         // A new connection has the ports of one that was never completed.
         _ => handshake::OPENED | handshake::ANSWERED,
     };
-    *vip.stamp() = acknowledgement;
-    *vip.flags() |= ANSWERED;
-    handshake::count(F::parts(vip).2, events);
+    *origin.stamp() = acknowledgement;
+    *origin.flags() |= ANSWERED;
+    handshake::count(F::parts(origin).2, events);
 }
 
 /// Notes a client's datagram in its flow record.

@@ -34,7 +34,8 @@ pub(crate) fn withhold(frontend: [u64; 3], backend: u32, acknowledgement: u32) -
     withhold_refusal(high, low, rest, backend, acknowledgement) != 0
 }
 
-/// As a global function it is verified only once.
+/// Returns 1 if the reset must be dropped, which is when the client's retry could reach another backend and this SYN
+/// was not refused before. As a global function it is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn withhold_refusal(

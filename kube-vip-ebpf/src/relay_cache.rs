@@ -42,6 +42,7 @@ pub(crate) fn relay<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Opti
     // SAFETY: as in `record`.
     let entry = unsafe { &*RELAYED.get_ptr(index(key))? };
     let Both(ethernet, Both(ip, transport)) = headers;
+    // The IP stack handles a cache miss, a frame for another MAC address, an expired TTL and a SYN.
     if entry.key != key
         || !frame::is_for(frame::addresses(ethernet), entry.link)
         || F::ttl(ip) <= 1

@@ -23,7 +23,8 @@ pub(crate) fn exists() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & HAS_SIDE_DEVICES != 0)
 }
 
-/// Whether the balancer may handle the frame. Notes if it is from a side device.
+/// Whether the balancer may handle the frame: always on an uplink, and on a side device only if it is for a VIP that
+/// this host holds. Notes in the context if it is from a side device.
 #[inline(always)]
 pub(crate) fn admit(ctx: &TcContext) -> bool {
     let tc = Tc(ctx.skb.skb);
@@ -36,13 +37,13 @@ pub(crate) fn admit(ctx: &TcContext) -> bool {
     }
 
     tc.note_side_device();
-    let network = if flags & NO_ETHERNET == 0 { size_of::<EthHdr>() } else { 0 };
+    let ip_offset = if flags & NO_ETHERNET == 0 { size_of::<EthHdr>() } else { 0 };
     match tc.protocol() {
         ethertype::IPV4 => ctx
-            .load::<u32>(network + offset_of!(Ipv4Hdr, dst_addr))
+            .load::<u32>(ip_offset + offset_of!(Ipv4Hdr, dst_addr))
             .is_ok_and(|address| is_held(&V4::address(address.to_ne_bytes()))),
         ethertype::IPV6 => ctx
-            .load::<u128>(network + offset_of!(Ipv6Hdr, dst_addr))
+            .load::<u128>(ip_offset + offset_of!(Ipv6Hdr, dst_addr))
             .is_ok_and(|address| is_held(&V6::address(Halves::of(&address.to_ne_bytes())))),
         _ => false,
     }

@@ -53,16 +53,20 @@ fn needs_preparation(ctx: &TcContext) -> bool {
         || side_device::exists()
 }
 
+/// Makes the buffer look like a plain Ethernet frame with linear headers, and mirrors it if configured. Returns
+/// [`READY`], or [`SKIP`] if the balancer must not see it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
     let (mut ctx, tc) = (TcContext::new(skb), Tc(skb));
     if tc.is_unusual() {
+        // The agent's own test packet counts as balanced already.
         if loopback::is_returned(&ctx) {
             return SKIP;
         }
         bridge_port::untag(&mut ctx);
         device::mirror(&ctx);
+        // Skip a frame for the MAC address of a VIP that is not ours, or for an uplink above this device.
         if tc.is_for_other_mac() && virtual_mac::accept(&mut ctx) == Some(false)
             || device::is_for_upper_uplink(tc)
         {
@@ -86,6 +90,7 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
     READY
 }
 
+/// Translates the balancer's `action` into a TC return code, and applies the pending changes to the packet.
 #[inline(always)]
 fn finish(ctx: &mut TcContext, action: Action) -> i32 {
     let tc = Tc(ctx.skb.skb);

@@ -14,8 +14,9 @@ use crate::family::{Family as _, Halves, V4, V6};
 use crate::hook::{Hook as _, Tc};
 use crate::{ethertype, maps, ownership};
 
-/// Returns whether the frame was readdressed, or `None` if it is not for such a VIP. If this host does not own the
-/// VIP, the frame must stay untouched: it may be for a successor's macvlan.
+/// Readdresses a frame for a VIP's own MAC address to the uplink. Returns whether it has done so, or `None` if the
+/// frame is not for such a VIP. If this host does not own the VIP, the frame must stay untouched: it may be for a
+/// successor's macvlan.
 #[inline(always)]
 pub(crate) fn accept(ctx: &mut TcContext) -> Option<bool> {
     const IP: usize = size_of::<EthHdr>();
@@ -37,6 +38,7 @@ pub(crate) fn accept(ctx: &mut TcContext) -> Option<bool> {
     if !ownership::owned(vip) {
         return Some(false);
     }
+    // Replace the destination MAC address, which is the first six bytes of this word.
     let head = ctx.load::<u64>(0).ok()? & !number([0xff; 6]) | number(maps::own_mac(tc.ifindex())?);
     ctx.store(0, &head, 0).ok()?;
     Some(tc.set_for_host())

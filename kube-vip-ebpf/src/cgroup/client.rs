@@ -43,8 +43,8 @@ impl Client {
         let Some(node) = NODES.get(THIS_NODE.into()) else {
             return false;
         };
-        let v4 = vip.v4().is_some();
-        let (first, prefix) = match (self, v4) {
+        let is_v4 = vip.v4().is_some();
+        let (first_address, prefix_length) = match (self, is_v4) {
             (Self::Host, true) => (numbers(&node.v4.octets), 32),
             (Self::Host, false) => (numbers(&node.v6.octets), 128),
             (Self::Namespace(_), true) => {
@@ -56,7 +56,7 @@ impl Client {
                 (numbers(&node.pods6.network.octets), high.count_ones() + low.count_ones())
             }
         };
-        maps::may_use(frontend, first, source::bits(v4, prefix))
+        maps::may_use(frontend, first_address, source::bits(is_v4, prefix_length))
     }
 
     /// The socket's assumed source address (see [`hash`](Self::hash)); `None` for a Pod.

@@ -41,8 +41,13 @@ pub(super) fn send<N: AddressFamily>(call: &Call) -> Verdict {
     redirect::<N>(call, true)
 }
 
+/// Replaces the call's address with a backend's, if it is a frontend that this socket may use. With `keeps_backend`,
+/// the backend of the socket's earlier datagrams is preferred.
 #[inline(always)]
-fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
+fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
+    const TCP: u32 = protocol::TCP as u32;
+    const UDP: u32 = protocol::UDP as u32;
+
     let vip = N::name(call);
     // Fast path: one array access rules out most addresses.
     let bit = match vip.v4() {
@@ -53,8 +58,8 @@ fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
         return Verdict::Proceed;
     }
     let protocol = match call.protocol() {
-        6 => protocol::TCP,
-        17 => protocol::UDP,
+        TCP => protocol::TCP,
+        UDP => protocol::UDP,
         _ => return Verdict::Proceed,
     };
     let [high, low] = vip.address;
@@ -76,15 +81,15 @@ fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
         return Verdict::Proceed;
     };
     let cookie = call.cookie();
-    let known = if stays { known(cookie, vip, protocol) } else { None };
+    let earlier = if keeps_backend { known(cookie, vip, protocol) } else { None };
     // A socket from before the service proxy appeared keeps its backend. If connected, it accepts no other's replies.
-    if known.is_none() && is_left_to_proxy(frontend, client, protocol) {
+    if earlier.is_none() && is_left_to_proxy(frontend, client, protocol) {
         return Verdict::Proceed;
     }
-    if frontend.flags & RESTRICTED != 0 && known.is_none() && !client.may_use(frontend.id, vip) {
+    if frontend.flags & RESTRICTED != 0 && earlier.is_none() && !client.may_use(frontend.id, vip) {
         return excluded(client);
     }
-    let Some(chosen) = known.or_else(|| choose(frontend, client, vip)) else {
+    let Some(chosen) = earlier.or_else(|| choose(frontend, client, vip)) else {
         if frontend.flags & HOST_ADDRESS != 0 {
             // A local process may listen on this port.
             return Verdict::Proceed;
@@ -93,10 +98,11 @@ fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
         helpers::connection_refused();
         return Verdict::Refuse;
     };
-    if known.is_none() {
+    if earlier.is_none() {
+        // The result is ignored: the call is redirected even if its record evicts another.
         budget::spend(Group::Clients);
     }
-    if !remember(cookie, vip, chosen, protocol, known.is_some()) {
+    if !remember(cookie, vip, chosen, protocol, earlier.is_some()) {
         count::call(Reason::ClientUnrecorded);
     }
     N::set(call, chosen.name);
@@ -104,7 +110,8 @@ fn redirect<N: AddressFamily>(call: &Call, stays: bool) -> Verdict {
     Verdict::Proceed
 }
 
-/// A container may have a sidecar that reads the destination, or no route to the Pods.
+/// Whether the service proxy, if there is one, handles this socket: any UDP socket, and a Pod's if the frontend says
+/// so. A container may have a sidecar that reads the destination, or no route to the Pods.
 #[inline(always)]
 fn is_left_to_proxy(frontend: Frontend, client: Client, protocol: u8) -> bool {
     let is_pod = matches!(client, Client::Namespace(_)) && frontend.flags & PROXY_SERVES_PODS != 0;
@@ -125,17 +132,18 @@ fn excluded(client: Client) -> Verdict {
     }
 }
 
-/// The backend that earlier datagrams went to.
+/// The backend that earlier datagrams went to, if it is still in service.
 #[inline(always)]
 fn known(cookie: u64, vip: SocketAddress, protocol: u8) -> Option<Selected> {
     let end = maps::endpoint(&CLIENTS_REF, &key(cookie, vip, protocol, TO_BACKEND))?;
     let Backend { address, port, flags, .. } = *BACKENDS.get(end.backend)?;
     let name = SocketAddress::new(&address, port);
-    let there =
+    let is_in_service =
         flags & (IN_USE | DOWN) == IN_USE && name == SocketAddress::new(&end.address, end.port);
-    there.then_some(Selected { name, id: end.backend })
+    is_in_service.then_some(Selected { name, id: end.backend })
 }
 
+/// Selects a backend at random, or by the client with session affinity. `None` if the frontend has none.
 #[inline(always)]
 fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Selected> {
     let hash = if frontend.flags & CLIENT_AFFINITY == 0 {
@@ -157,23 +165,30 @@ fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Sele
     Some(Selected { name: SocketAddress::new(&backend.address, backend.port), id: slot.backend() })
 }
 
-/// Records the redirect in `CLIENTS`, in both directions for UDP. Returns false if an insert fails.
+/// Records the redirect in `CLIENTS`: from the backend to the VIP, and for UDP also the other way unless that
+/// `is_known`. Returns false if an insert fails.
 #[inline(always)]
-fn remember(cookie: u64, vip: SocketAddress, chosen: Selected, protocol: u8, known: bool) -> bool {
+fn remember(
+    cookie: u64,
+    vip: SocketAddress,
+    chosen: Selected,
+    protocol: u8,
+    is_known: bool,
+) -> bool {
     let end = |name: SocketAddress| ClientEnd {
         address: name.to_address(),
         port: name.port,
         pad: 0,
         backend: chosen.id,
     };
-    let back = key(cookie, chosen.name, protocol, TO_VIP);
-    let same = |old: ClientEnd| SocketAddress::new(&old.address, old.port) == vip;
+    let reverse_key = key(cookie, chosen.name, protocol, TO_VIP);
+    let is_vip = |old: ClientEnd| SocketAddress::new(&old.address, old.port) == vip;
     // The lookup refreshes the reverse entry, so that the LRU does not evict it before the forward entry.
-    let shown = maps::endpoint(&CLIENTS_REF, &back).is_some_and(same);
-    let shown = shown || CLIENTS_REF.insert(back, end(vip), 0).is_ok();
-    if known || protocol != protocol::UDP {
-        return shown;
+    let has_reverse = maps::endpoint(&CLIENTS_REF, &reverse_key).is_some_and(is_vip);
+    let has_reverse = has_reverse || CLIENTS_REF.insert(reverse_key, end(vip), 0).is_ok();
+    if is_known || protocol != protocol::UDP {
+        return has_reverse;
     }
-    let there = key(cookie, vip, protocol, TO_BACKEND);
-    CLIENTS_REF.insert(there, end(chosen.name), 0).is_ok() && shown
+    let forward_key = key(cookie, vip, protocol, TO_BACKEND);
+    CLIENTS_REF.insert(forward_key, end(chosen.name), 0).is_ok() && has_reverse
 }

@@ -12,6 +12,7 @@ use crate::frame::Cursor;
 use crate::helpers;
 use crate::maps::SETTINGS;
 
+/// Offset of the checksum in the TCP header.
 const CHECK: usize = 16;
 /// TCP option kinds (RFC 9293 §3.1).
 const END: u8 = 0;
@@ -39,6 +40,7 @@ fn stage<F: Family>(ctx: TcContext) -> i64 {
     clamp::<F>(&ctx).unwrap_or(0)
 }
 
+/// Lowers the segment's MSS option to the configured limit. Returns `Some(1)` if it has done so.
 #[inline(always)]
 fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
     let max_mss = limit::<F>(SETTINGS.get(0)?);
@@ -48,10 +50,11 @@ fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
     if F::plain(ip, &mut cursor) != Some(protocol::TCP) {
         return None;
     }
-    let segment = cursor.offset(ctx);
-    let header = usize::from(cursor.take::<TcpHdr>()?.doff()) * 4;
-    let (mut at, end) = (segment + size_of::<TcpHdr>(), segment + header);
+    let tcp_start = cursor.offset(ctx);
+    let header_length = usize::from(cursor.take::<TcpHdr>()?.doff()) * 4;
+    let (mut at, end) = (tcp_start + size_of::<TcpHdr>(), tcp_start + header_length);
     for _ in 0..MAX_OPTIONS {
+        // An MSS option takes four bytes.
         if at + 4 > end {
             return None;
         }
@@ -65,12 +68,12 @@ fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
                     return None;
                 }
                 // At an odd offset the value straddles two checksum words, so its bytes are swapped.
-                let [old, new] = if (at - segment) & 1 == 0 {
+                let [old, new] = if (at - tcp_start) & 1 == 0 {
                     [advertised, max_mss]
                 } else {
                     [advertised.swap_bytes(), max_mss.swap_bytes()]
                 };
-                helpers::replace_port(ctx, segment + CHECK, old, new, false).ok()?;
+                helpers::replace_port(ctx, tcp_start + CHECK, old, new, false).ok()?;
                 ctx.store(at + 2, &max_mss.to_be_bytes(), 0).ok()?;
                 return Some(1);
             }

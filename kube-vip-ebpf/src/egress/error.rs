@@ -46,6 +46,8 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> Action {
     Action::Next
 }
 
+/// Reads an ICMP error about a packet that was delivered to a local backend; `None` for any other packet. If the error
+/// says that the backend is unreachable, this also counts a refusal.
 #[inline(always)]
 fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
     let mut cursor = Cursor::read(ctx);
@@ -60,8 +62,8 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
         return None;
     }
     let quoted = cursor.offset(ctx);
-    let inner = cursor.take::<F::Header>()?;
-    let protocol = F::payload(ctx, inner, &mut cursor).protocol()?;
+    let quoted_ip = cursor.take::<F::Header>()?;
+    let protocol = F::payload(ctx, quoted_ip, &mut cursor).protocol()?;
     if !matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
         return None;
     }
@@ -71,7 +73,7 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
     if (cursor.offset(ctx) - network) as u64 > F::length(ip).into() {
         return None;
     }
-    let (client, backend) = (F::source(inner), F::destination(inner));
+    let (client, backend) = (F::source(quoted_ip), F::destination(quoted_ip));
     // Ports in the reply direction.
     let ports = Ports {
         source: u16::from_be_bytes([d0, d1]),
@@ -106,33 +108,39 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
     })
 }
 
+/// Restores the VIP and the client's ports in the quoted packet, and makes the VIP the error's source. The ICMP
+/// checksum covers the quoted packet, so it follows each change.
 #[inline(always)]
 fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
+    /// The size of the changed field, as a flag of `bpf_l4_csum_replace`.
+    const TWO_BYTES: u64 = 2;
+
     let Change { network, message, quoted, head, sender, check, .. } = *change;
-    let ((backend, old), (vip, new)) = (change.backend, change.vip);
-    let (known, client) = change.client;
-    let at = message + CHECK;
-    if known != client {
-        helpers::replace_port(ctx, at, known, client, false)?;
-        ctx.store(head, &client.to_be_bytes(), 0)?;
+    let ((backend, backend_port), (vip, vip_port)) = (change.backend, change.vip);
+    let (substitute_port, client_port) = change.client;
+    let icmp_check = message + CHECK;
+    if substitute_port != client_port {
+        helpers::replace_port(ctx, icmp_check, substitute_port, client_port, false)?;
+        ctx.store(head, &client_port.to_be_bytes(), 0)?;
     }
-    if old != new {
-        helpers::replace_port(ctx, at, old, new, false)?;
-        ctx.store(head + QUOTED_PORT, &new.to_be_bytes(), 0)?;
+    if backend_port != vip_port {
+        helpers::replace_port(ctx, icmp_check, backend_port, vip_port, false)?;
+        ctx.store(head + QUOTED_PORT, &vip_port.to_be_bytes(), 0)?;
     }
+    // A quoted UDP checksum covers the address and the ports too.
     if check != 0 {
         let sum = F::change(backend, vip)
-            .remove(old.to_be().into())
-            .add(new.to_be().into())
-            .remove(known.to_be().into())
-            .add(client.to_be().into());
-        let after = checksum::udp(sum.update(check));
-        ctx.l4_csum_replace(at, check.into(), after.into(), 2)?;
-        ctx.store(head + QUOTED_CHECK, &after.to_ne_bytes(), 0)?;
+            .remove(backend_port.to_be().into())
+            .add(vip_port.to_be().into())
+            .remove(substitute_port.to_be().into())
+            .add(client_port.to_be().into());
+        let new_check = checksum::udp(sum.update(check));
+        ctx.l4_csum_replace(icmp_check, check.into(), new_check.into(), TWO_BYTES)?;
+        ctx.store(head + QUOTED_CHECK, &new_check.to_ne_bytes(), 0)?;
     }
-    F::replace_in_error(ctx, at, backend, vip)?;
+    F::replace_in_error(ctx, icmp_check, backend, vip)?;
     F::replace_destination(ctx, quoted, backend, vip)?;
-    F::replace_in_error(ctx, at, sender, vip)?;
+    F::replace_in_error(ctx, icmp_check, sender, vip)?;
     F::replace_source(ctx, network, sender, vip)
 }
 

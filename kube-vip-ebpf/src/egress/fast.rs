@@ -27,12 +27,15 @@ pub(super) fn handle(ctx: &TcContext) -> Option<Action> {
     }
 }
 
+/// Restores the VIP as the source of an established flow's reply, and passes unrelated packets. `None` leaves the
+/// packet to the general path.
 #[inline(always)]
 fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) -> Option<Action> {
     if !plain::is_plain::<F>(ip) {
         return decline();
     }
     let filter = FILTER.get(BACKENDS)?;
+    // The packet is not from a local backend.
     if !F::bit(F::source(ip)).with_port(ports::<F>(ip, transport).source).is_set(filter) {
         if Tc(ctx.skb.skb).is_relayed() {
             relay_cache::record_relayed(ctx.skb.skb);
@@ -44,8 +47,10 @@ fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) 
     }
     let reply = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
     let Some(origin) = maps::inlined(F::replies(), &reply) else {
+        // The replies of half-open flows need the general path. Other packets belong to no balanced flow.
         return maps::in_place(F::half(), &reply).is_none().then_some(Action::Next);
     };
+    // Only the general path restores a client's port, and refreshes a UDP timestamp once a second.
     if origin.substitute_port() != 0 || is_udp::<F>(ip) && origin.seen() != maps::clock() {
         return decline();
     }
@@ -72,7 +77,8 @@ fn rewrite_outlined<F: Family>(
     rewrite::<F>(&ctx, ip, transport, origin).is_ok()
 }
 
-/// Two helper calls: one stores all headers, and one completes the checksum.
+/// Sets the source to the address and port in `origin`. It takes two helper calls: one stores all headers, and one
+/// completes the checksum.
 #[inline(always)]
 fn rewrite<F: Family>(
     ctx: &TcContext,
@@ -80,26 +86,28 @@ fn rewrite<F: Family>(
     transport: &plain::Transport,
     origin: &F::Endpoint,
 ) -> Result<(), i64> {
-    let (old, is_udp, (vip, port, _)) =
+    let (old_ports, is_udp, (vip, port, _)) =
         (ports::<F>(ip, transport), is_udp::<F>(ip), F::parts(origin));
     let change = ChecksumChange {
         addresses: F::change(F::source(ip), vip),
-        ports: Sum::default().remove(old.source.to_be().into()).add(port.to_be().into()),
+        ports: Sum::default().remove(old_ports.source.to_be().into()).add(port.to_be().into()),
         is_udp,
         may_be_partial: true,
     };
+    // The transport header in pieces of four bytes, and in pieces of two.
     let (words, pairs) = (transport.as_chunks().0, transport.as_chunks().0);
     let mut words: [u32; 5] = core::array::from_fn(|index| u32::from_ne_bytes(words[index]));
     let join = |first, second| quarters(u16::from_ne_bytes(first), u16::from_ne_bytes(second));
-    let offset = if is_udp { UDP_CHECK } else { TCP_CHECK };
+    let check_offset = if is_udp { UDP_CHECK } else { TCP_CHECK };
     let old_check = if is_udp { pairs[UDP_CHECK / 2] } else { pairs[TCP_CHECK / 2] };
     let (check, delta) = change.split(old_check);
-    words[0] = Ports { source: port, ..old }.wire();
+    words[0] = Ports { source: port, ..old_ports }.wire();
+    // The checksum is the first half of its word in TCP, and the second in UDP, where 0 means none and must stay.
     if !is_udp {
         words[TCP_CHECK / 4] = join(check, pairs[TCP_CHECK / 2 + 1]);
     } else if u16::from_ne_bytes(old_check) != 0 {
         words[UDP_CHECK / 4] = join(pairs[UDP_CHECK / 2 - 1], check);
     }
     F::store_source_and_transport(ctx, ip, vip, words)?;
-    helpers::replace_by_sum(ctx, size_of::<Both<EthHdr, F::Header>>() + offset, delta, is_udp)
+    helpers::replace_by_sum(ctx, size_of::<Both<EthHdr, F::Header>>() + check_offset, delta, is_udp)
 }

@@ -33,6 +33,7 @@ pub(super) fn arp(ctx: TcContext, network: usize) -> Action {
     let Some(arp) = cursor.take::<ArpHdr>() else {
         return Action::Next;
     };
+    // The result is not needed: the call updates the agent liveness state that other paths read.
     abandoned::accepts_all_claims();
     check_claim::<V4>(arp.spa, claim_source(&ctx), Reason::ArpFenced)
 }
@@ -55,6 +56,7 @@ pub(super) fn discovery(ctx: TcContext, network: usize) -> Action {
     let (Some(ip), Some(head)) = (cursor.take::<Ipv6Hdr>(), cursor.take::<[u8; 8]>()) else {
         return Action::Next;
     };
+    // `head` is the start of the ICMPv6 message: byte 0 is its type, and byte 4 has an advertisement's flags.
     let mut claim_source = claim_source(&ctx);
     if claim_source == ClaimSource::Process
         && (head[0] != ADVERTISEMENT || head[4] & SOLICITED != 0)
@@ -83,6 +85,7 @@ fn claim_source(ctx: &TcContext) -> ClaimSource {
     }
 }
 
+/// Drops a packet whose `sender` is a VIP that this host may not claim, and counts it for `reason`.
 #[inline(always)]
 fn check_claim<F: Family>(sender: F::Bytes, claim_source: ClaimSource, reason: Reason) -> Action {
     let address = F::address(sender);

@@ -21,6 +21,7 @@ pub(super) fn remember<F: Family>(
     origin: &F::Endpoint,
 ) {
     let (vip, _, backend) = F::parts(origin);
+    // At egress, `verdict` holds the backend's id, for which later fragments are counted.
     let fate = Fate {
         verdict: backend.into(),
         source: F::address(vip),

@@ -96,10 +96,11 @@ fn reborrow(ctx: &TcContext) -> TcContext {
 /// Handles a frame with in-band VLAN tags.
 #[inline(always)]
 fn tagged(ctx: &TcContext) -> Action {
-    let found = slow_path::behind_tags(ctx.skb.skb);
+    // The low byte is the kind of payload, and the higher bits are its offset.
+    let kind_and_offset = slow_path::behind_tags(ctx.skb.skb);
     // LLVM knows that the offset is small and would remove the mask that proves it to the verifier.
-    let network = core::hint::black_box((found >> 8) as usize);
-    match found & 0xff {
+    let network = core::hint::black_box((kind_and_offset >> 8) as usize);
+    match kind_and_offset & 0xff {
         slow_path::IPV4 => V4::unusual(ctx, network),
         slow_path::IPV6 => V6::unusual(ctx, network),
         slow_path::DISCOVERY => fence::discovery(reborrow(ctx), network),
@@ -118,6 +119,7 @@ pub fn handle(ctx: &TcContext) -> Action {
     action
 }
 
+/// Tries the fast path, and otherwise selects the handler for the frame's protocol.
 #[inline(always)]
 fn process(ctx: &TcContext) -> Action {
     if device::lacks_ethernet(ctx) {

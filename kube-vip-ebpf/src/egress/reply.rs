@@ -73,7 +73,7 @@ impl<E> Outcome<E> {
 }
 
 /// Rewrites a reply or its first fragment. The IP header is at offset `network`, and the cursor is after it. FIN and
-/// RST are tracked only for `plain` packets, because the slow path lacks the stack space.
+/// RST are tracked only if the packet `is_plain`, because the slow path lacks the stack space.
 #[inline(always)]
 pub(super) fn rewrite<F: Family>(
     ctx: &TcContext,
@@ -81,9 +81,9 @@ pub(super) fn rewrite<F: Family>(
     ip: &F::Header,
     mut cursor: Cursor<'_, false>,
     protocol: u8,
-    plain: bool,
+    is_plain: bool,
 ) -> Outcome<F::Endpoint> {
-    let segment = cursor.offset(ctx);
+    let transport_start = cursor.offset(ctx);
     let Some([s0, s1, d0, d1]) = cursor.peek::<[u8; 4]>() else {
         return Outcome::None;
     };
@@ -101,37 +101,42 @@ pub(super) fn rewrite<F: Family>(
     }
     let client = F::destination(ip);
     let reply = F::tuple(source, client, ports);
-    let word = word(&mut cursor, protocol);
-    let opens = word & OPENS;
-    let Some(origin) = origin::<F>(&reply, protocol, opens) else {
+    let tracking = word(&mut cursor, protocol);
+    // This is 0 unless the reply is a SYN-ACK or an INIT ACK.
+    let expected_ack = tracking & OPENS;
+    let Some(origin) = origin::<F>(&reply, protocol, expected_ack) else {
         return Outcome::None;
     };
-    if origin.marks() & DIRECT != 0 && opens != 0 {
+    if origin.marks() & DIRECT != 0 && expected_ack != 0 {
         // This SYN-ACK belongs to a direct connection, so the balanced flow's records are stale.
         record::forget::<F>(&record::flow_tuple::<F>(client, ports, origin), &reply);
         count::reason(Reason::FlowReplaced);
         return Outcome::None;
     }
-    if word & REFUSES != 0 {
+    if tracking & REFUSES != 0 {
         handshake::count(F::parts(origin).2, handshake::REFUSED);
     }
-    if plain && word & ENDS != 0 {
-        record::track_reply_close::<F>(&reply, (word >> FLAGS_SHIFT) as u32);
+    if is_plain && tracking & ENDS != 0 {
+        record::track_reply_close::<F>(&reply, (tracking >> FLAGS_SHIFT) as u32);
     }
     let (vip, port, backend) = F::parts(origin);
-    let to = match origin.substitute_port() {
+    let new_ports = match origin.substitute_port() {
         0 => Ports { source: port, ..ports },
         client_port => Ports { source: port, destination: client_port, ..ports },
     };
     let (packets, bytes) = size(ctx, network);
-    if plain && source == vip && to.wire() == ports.wire() && origin.marks() & UNTRANSLATED == 0 {
+    if is_plain
+        && source == vip
+        && new_ports.wire() == ports.wire()
+        && origin.marks() & UNTRANSLATED == 0
+    {
         // The service proxy's replies leave as they are.
         count::replied(backend, packets, bytes);
         return Outcome::None;
     }
 
     let rewritten = match F::store_source(ctx, network, ip, vip) {
-        Ok(()) => rewrite_transport::<F>(ctx, segment, source, ports, vip, to),
+        Ok(()) => rewrite_transport::<F>(ctx, transport_start, source, ports, vip, new_ports),
         failed => failed,
     };
     match rewritten {
@@ -161,13 +166,13 @@ fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
         && let Some(tcp) = cursor.take::<TcpHdr>()
     {
         let signs = transport::signs(tcp);
-        let opens = match signs.syn && signs.ack {
+        let handshake_bits = match signs.syn && signs.ack {
             true => sequence(u32::from_be_bytes(tcp.seq).wrapping_add(1)),
             // The reset of a SYN has sequence number 0 (RFC 9293 §3.10.7.1).
             false if signs.rst && tcp.seq == [0; 4] => REFUSES,
             false => 0,
         };
-        opens | u64::from(record::flag_bits(signs)) << FLAGS_SHIFT
+        handshake_bits | u64::from(record::flag_bits(signs)) << FLAGS_SHIFT
     } else if protocol == protocol::SCTP
         && let Some([_, _, _, [INIT_ACK, ..], tag]) = cursor.take::<[Word; 5]>()
     {
@@ -178,14 +183,22 @@ fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
 }
 
 const FLAGS_SHIFT: u32 = 33;
+/// The bits of a [`word`] that hold the expected acknowledgement.
 const OPENS: u64 = (1 << FLAGS_SHIFT) - 1;
+/// The bits of a [`word`] for FIN and RST.
 const ENDS: u64 = (record::CLOSE_BITS as u64) << FLAGS_SHIFT;
+/// The bit of a [`word`] for the reset of a SYN.
 const REFUSES: u64 = 1 << 40;
 
-/// Looks up a reply's record, and updates its handshake state or UDP timestamp.
+/// Looks up a reply's record, and updates its handshake state or UDP timestamp. `expected_ack` is 0 unless the reply is
+/// a SYN-ACK or an INIT ACK.
 #[inline(always)]
-fn origin<F: Family>(reply: &F::Tuple, protocol: u8, opens: u64) -> Option<&'static F::Endpoint> {
-    if opens == 0
+fn origin<F: Family>(
+    reply: &F::Tuple,
+    protocol: u8,
+    expected_ack: u64,
+) -> Option<&'static F::Endpoint> {
+    if expected_ack == 0
         && let Some(origin) = maps::in_place(F::replies(), reply)
     {
         let now = maps::clock();
@@ -200,40 +213,42 @@ fn origin<F: Family>(reply: &F::Tuple, protocol: u8, opens: u64) -> Option<&'sta
             if protocol == protocol::UDP {
                 *origin.stamp() = maps::clock();
                 record::answered::<F>(origin, origin.seen());
-            } else if opens != 0 {
-                record::answered::<F>(origin, opens as u32);
+            } else if expected_ack != 0 {
+                record::answered::<F>(origin, expected_ack as u32);
             }
             Some(origin)
         }
         // A connection that reuses established records shows no last ACK.
-        None if opens != 0 => maps::in_place(F::replies(), reply).inspect(|origin| {
+        None if expected_ack != 0 => maps::in_place(F::replies(), reply).inspect(|origin| {
             handshake::count(F::parts(origin).2, handshake::ANSWERED | handshake::COMPLETED);
         }),
         None => None,
     }
 }
 
+/// Stores `new_ports` in the header at offset `transport`, and updates its checksum for them and for the new source,
+/// `vip`.
 #[inline(always)]
 fn rewrite_transport<F: Family>(
     ctx: &TcContext,
     transport: usize,
-    old: F::Bytes,
+    old_source: F::Bytes,
     ports: Ports,
     vip: F::Bytes,
-    to: Ports,
+    new_ports: Ports,
 ) -> Result<(), i64> {
     // The SCTP checksum does not cover addresses, and SCTP ports are never rewritten (RFC 9260 §6.8).
     if ports.protocol != protocol::SCTP {
-        let udp = ports.protocol == protocol::UDP;
-        let check = transport + if udp { UDP_CHECK } else { TCP_CHECK };
-        F::replace_in_pseudo(ctx, check, old, vip, udp)?;
-        if to.source != ports.source {
-            helpers::replace_port(ctx, check, ports.source, to.source, udp)?;
-            ctx.store(transport, &to.source.to_be_bytes(), 0)?;
+        let is_udp = ports.protocol == protocol::UDP;
+        let check = transport + if is_udp { UDP_CHECK } else { TCP_CHECK };
+        F::replace_in_pseudo(ctx, check, old_source, vip, is_udp)?;
+        if new_ports.source != ports.source {
+            helpers::replace_port(ctx, check, ports.source, new_ports.source, is_udp)?;
+            ctx.store(transport, &new_ports.source.to_be_bytes(), 0)?;
         }
-        if to.destination != ports.destination {
-            helpers::replace_port(ctx, check, ports.destination, to.destination, udp)?;
-            ctx.store(transport + 2, &to.destination.to_be_bytes(), 0)?;
+        if new_ports.destination != ports.destination {
+            helpers::replace_port(ctx, check, ports.destination, new_ports.destination, is_udp)?;
+            ctx.store(transport + 2, &new_ports.destination.to_be_bytes(), 0)?;
         }
     }
     Ok(())

@@ -15,7 +15,7 @@ fn stage<F: Family>(ctx: TcContext, backend: u32) -> Action {
     if withhold::<F>(&ctx, backend) == Some(true) { Action::Drop } else { Action::Next }
 }
 
-/// `None` unless the packet refuses a connection.
+/// Whether to drop a reset, so that its client retries. `None` unless the packet refuses a connection.
 #[inline(always)]
 fn withhold<F: Family>(ctx: &TcContext, backend: u32) -> Option<bool> {
     let mut cursor = Cursor::read(ctx);
@@ -24,7 +24,7 @@ fn withhold<F: Family>(ctx: &TcContext, backend: u32) -> Option<bool> {
     F::plain(ip, &mut cursor)?;
     let tcp = cursor.take::<TcpHdr>()?;
 
-    // RFC 9293 §3.10.7.1.
+    // The reset of a SYN has sequence number 0 (RFC 9293 §3.10.7.1).
     if u32::from_ne_bytes(tcp.seq) != 0 {
         return None;
     }

@@ -50,6 +50,8 @@ pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
 /// Return value that sends the packet to the ICMP error stage.
 pub(super) const ERROR: i32 = 1;
 
+/// Rewrites a backend's reply, whether it is whole or a fragment. Returns an [`Action`], or [`ERROR`] for any ICMP
+/// message.
 #[inline(always)]
 fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
     let mut cursor = Cursor::read(&ctx);
@@ -59,13 +61,13 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
     };
     let (source, client) = (F::source(ip), F::destination(ip));
     let payload = F::payload(&ctx, ip, &mut cursor);
-    let id = cursor.fragment;
+    let fragment_id = cursor.fragment;
     let (protocol, is_fragment) = match payload {
         Payload::Protocol(protocol) if protocol == F::ICMP => return ERROR,
         Payload::Protocol(protocol) => (protocol, false),
         Payload::FirstFragment(protocol) => (protocol, true),
         Payload::LaterFragment => {
-            return fragments::follow::<F>(&ctx, network, source, client, id) as i32;
+            return fragments::follow::<F>(&ctx, network, source, client, fragment_id) as i32;
         }
         Payload::Malformed => return Action::Next as i32,
     };
@@ -76,7 +78,7 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
     if let Outcome::Rewritten(origin) = &outcome
         && is_fragment
     {
-        fragments::remember::<F>(source, client, id, origin);
+        fragments::remember::<F>(source, client, fragment_id, origin);
     }
     outcome.action() as i32
 }

@@ -29,10 +29,10 @@ const fn is_extension(protocol: u8) -> bool {
 /// id.
 struct Chain(u64);
 
-const LENGTH: u64 = 0x3fff;
-const PROTOCOL: u32 = 16;
-const KIND: u32 = 24;
-const ID: u32 = 32;
+const LENGTH_MASK: u64 = 0x3fff;
+const PROTOCOL_SHIFT: u32 = 16;
+const KIND_SHIFT: u32 = 24;
+const ID_SHIFT: u32 = 32;
 
 const WHOLE: u8 = 0;
 const FIRST: u8 = 1;
@@ -42,18 +42,18 @@ const MALFORMED: u8 = 3;
 impl Chain {
     #[inline(always)]
     fn length(&self) -> usize {
-        (self.0 & LENGTH) as usize
+        (self.0 & LENGTH_MASK) as usize
     }
 
     #[inline(always)]
     fn id(&self) -> u32 {
-        (self.0 >> ID) as u32
+        (self.0 >> ID_SHIFT) as u32
     }
 
     #[inline(always)]
     fn payload(&self) -> Payload {
-        let protocol = (self.0 >> PROTOCOL) as u8;
-        match (self.0 >> KIND) as u8 {
+        let protocol = (self.0 >> PROTOCOL_SHIFT) as u8;
+        match (self.0 >> KIND_SHIFT) as u8 {
             WHOLE => Payload::Protocol(protocol),
             FIRST => Payload::FirstFragment(protocol),
             LATER => Payload::LaterFragment,
@@ -67,12 +67,12 @@ impl Chain {
 fn walk(frame: impl Frame, start: u64, mut next: u8) -> u64 {
     // SAFETY: `start` is the position of the cursor given to `skip`, which has handed out nothing beyond it.
     let mut cursor = unsafe { Cursor::<false>::unchecked(frame) };
-    cursor.skip((start & LENGTH) as usize);
+    cursor.skip((start & LENGTH_MASK) as usize);
     let (mut length, mut kind, mut id) = (0, WHOLE, 0);
     for _ in 0..MAX_EXTENSIONS {
         match next {
             HOP_BY_HOP | ROUTING | DESTINATION => {
-                // Skipped without validation.
+                // Skipped without validation. `units` counts eight bytes each, after the first eight.
                 let Some([protocol, units]) = cursor.peek::<[u8; 2]>() else {
                     kind = MALFORMED;
                     break;
@@ -82,26 +82,30 @@ fn walk(frame: impl Frame, start: u64, mut next: u8) -> u64 {
                 cursor.skip((usize::from(units) + 1) * 8);
             }
             FRAGMENT => {
-                let Some([[protocol, _, high, low], word]) = cursor.take::<[Word; 2]>() else {
+                let Some([[protocol, _, high, low], identification]) = cursor.take::<[Word; 2]>()
+                else {
                     kind = MALFORMED;
                     break;
                 };
                 next = *protocol;
                 length += 8;
-                let place = u16::from_be_bytes([*high, *low]);
-                if place & OFFSET != 0 {
-                    (kind, id) = (LATER, u32::from_ne_bytes(*word));
+                let offset_and_flags = u16::from_be_bytes([*high, *low]);
+                if offset_and_flags & OFFSET != 0 {
+                    (kind, id) = (LATER, u32::from_ne_bytes(*identification));
                     break;
                 }
                 // An atomic fragment (offset 0, M flag clear) is a complete packet (RFC 6946).
-                if place & MORE != 0 {
-                    (kind, id) = (FIRST, u32::from_ne_bytes(*word));
+                if offset_and_flags & MORE != 0 {
+                    (kind, id) = (FIRST, u32::from_ne_bytes(*identification));
                 }
             }
             _ => break,
         }
     }
-    length | u64::from(next) << PROTOCOL | u64::from(kind) << KIND | u64::from(id) << ID
+    length
+        | u64::from(next) << PROTOCOL_SHIFT
+        | u64::from(kind) << KIND_SHIFT
+        | u64::from(id) << ID_SHIFT
 }
 
 #[unsafe(no_mangle)]

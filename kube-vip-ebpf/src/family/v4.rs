@@ -31,15 +31,19 @@ const FRAGMENT: [u8; 2] = [0x3f, 0xff];
 /// More fragments, no offset.
 const MORE_FRAGMENTS: [u8; 2] = [0x20, 0];
 
+/// The size of `struct bpf_sock_tuple` for IPv4: two addresses and two ports.
+const SOCKET_TUPLE_BYTES: u32 = 12;
+
 /// Skips the options and classifies the payload.
 #[inline(always)]
 fn content<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
-    let words = usize::from(ip.vihl & 0xf);
-    if words < 5 {
+    // A header without options has five words of four bytes.
+    let header_words = usize::from(ip.vihl & 0xf);
+    if header_words < 5 {
         return Payload::Malformed;
     }
     // Options are not validated.
-    cursor.skip((words - 5) * 4);
+    cursor.skip((header_words - 5) * 4);
     match u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT) {
         0 => Payload::Protocol(ip.proto),
         more if more == u16::from_ne_bytes(MORE_FRAGMENTS) => Payload::FirstFragment(ip.proto),
@@ -195,7 +199,7 @@ impl Family for V4 {
         helpers::has_connected_socket(
             ctx,
             &[u64::from_ne_bytes([a, b, c, d, e, f, g, h]), super::halves(ports.wire(), 0)],
-            12,
+            SOCKET_TUPLE_BYTES,
         )
     }
 
@@ -203,7 +207,7 @@ impl Family for V4 {
     fn has_connection(ctx: impl Hook, arriving: &Tuple4) -> bool {
         let ([a, b, c, d], [e, f, g, h], ports) = Self::tuple_parts(arriving);
         let tuple = [u64::from_ne_bytes([a, b, c, d, e, f, g, h]), super::halves(ports.wire(), 0)];
-        helpers::has_connection(ctx, &tuple, 12, ports.protocol)
+        helpers::has_connection(ctx, &tuple, SOCKET_TUPLE_BYTES, ports.protocol)
     }
 
     #[inline(always)]
@@ -446,10 +450,11 @@ impl Family for V4 {
         transport: [u32; 5],
     ) -> Result<(), i64> {
         let check = Self::change(ip.src_addr, new).update(u16::from_ne_bytes(ip.check));
-        let first = super::quarters(u16::from_ne_bytes([ip.ttl, ip.proto]), check);
+        let ttl_protocol_check = super::quarters(u16::from_ne_bytes([ip.ttl, ip.proto]), check);
         let [ports, a, b, c, d] = transport;
+        // The store covers everything from the TTL to the end of the transport header.
         let words = [
-            super::halves(first, u32::from_ne_bytes(new)),
+            super::halves(ttl_protocol_check, u32::from_ne_bytes(new)),
             super::halves(u32::from_ne_bytes(ip.dst_addr), ports),
             super::halves(a, b),
             super::halves(c, d),

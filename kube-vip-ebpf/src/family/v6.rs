@@ -26,6 +26,9 @@ use crate::maps::{
 /// IPv6 (RFC 8200).
 pub struct V6;
 
+/// The size of `struct bpf_sock_tuple` for IPv6: two addresses and two ports.
+const SOCKET_TUPLE_BYTES: u32 = 36;
+
 /// An IPv6 address as two native-endian words. Sixteen separate bytes would each take a register or stack slot.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Halves {
@@ -178,14 +181,14 @@ impl Family for V6 {
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv6Hdr, ports: Ports) -> bool {
         let (from, to) = (Self::source(ip), Self::destination(ip));
         let tuple = [from.high, from.low, to.high, to.low, super::halves(ports.wire(), 0)];
-        helpers::has_connected_socket(ctx, &tuple, 36)
+        helpers::has_connected_socket(ctx, &tuple, SOCKET_TUPLE_BYTES)
     }
 
     #[inline(always)]
     fn has_connection(ctx: impl Hook, arriving: &Tuple6) -> bool {
         let (from, to, ports) = Self::tuple_parts(arriving);
         let tuple = [from.high, from.low, to.high, to.low, super::halves(ports.wire(), 0)];
-        helpers::has_connection(ctx, &tuple, 36, ports.protocol)
+        helpers::has_connection(ctx, &tuple, SOCKET_TUPLE_BYTES, ports.protocol)
     }
 
     #[inline(always)]
@@ -427,6 +430,7 @@ impl Family for V6 {
         let [ports, a, b, c, d] = transport;
         let [first, second, third] =
             [super::halves(ports, a), super::halves(b, c), super::halves(d, 0)];
+        // The store covers both addresses (32 bytes) and the transport header (20 bytes).
         let words = [new.high, new.low, to.high, to.low, first, second, third];
         // SAFETY: the first 52 of 56 initialised bytes.
         let bytes = unsafe { &*words.as_ptr().cast::<[u8; 52]>() };

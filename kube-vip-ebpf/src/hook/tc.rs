@@ -72,6 +72,7 @@ impl Hook for Tc {
     fn segments(self) -> u64 {
         // A branch would double the paths that the verifier walks.
         let segments = u64::from(field!(self.0, gso_segs));
+        // This turns 0 into 1: only then does the subtraction set the top bit.
         segments + (core::hint::black_box(segments.wrapping_sub(1)) >> 63)
     }
 
@@ -98,6 +99,7 @@ impl Hook for Tc {
 
     #[inline(always)]
     fn update_checksum(self, check: &mut [u8; 2], change: ChecksumChange) {
+        // A complete checksum is updated at once. Any other needs a helper, so the change is noted for `commit`.
         if !change.may_be_partial {
             *check = change.apply(*check);
             self.update_packet_sum(Sum::default().add(change.addresses.checksum().into()));
@@ -145,8 +147,9 @@ impl Hook for Tc {
             let flags = flags | BPF_F_ADJ_ROOM_FIXED_GSO;
             self.context().adjust_room(room.bytes(), BPF_ADJ_ROOM_MAC, flags.into()).ok()
         };
-        let tunnel = match room {
+        let tunnel_flag = match room {
             Headroom::Bytes(bytes) => {
+                // A reply that is being built grows by the same amount.
                 if bytes > 0 && self.get::<REPLY>() != 0 {
                     self.set::<REPLY>(self.get::<REPLY>() + bytes as u32);
                 }
@@ -157,7 +160,7 @@ impl Hook for Tc {
         };
         // A packet out of one tunnel is still marked as encapsulated, and the kernel refuses to mark it again
         // (net/core/filter.c, `bpf_skb_net_grow`).
-        adjust(tunnel).or_else(|| adjust(0))
+        adjust(tunnel_flag).or_else(|| adjust(0))
     }
 }
 
@@ -242,7 +245,8 @@ impl Tc {
         self.get::<ARRIVAL>() & ETHERNET_ADDED != 0
     }
 
-    /// Applies the changes noted since [`begin`](Self::begin).
+    /// Applies the changes noted since [`begin`](Self::begin): either finishes a reply, or updates the transport
+    /// checksum and the kernel's sum of the packet. `None` if a helper fails.
     #[inline(always)]
     pub(crate) fn commit(ctx: &mut TcContext) -> Option<()> {
         let this = Self(ctx.skb.skb);
@@ -250,10 +254,11 @@ impl Tc {
             core::hint::cold_path();
             return (tc_finish_reply(this.0) != 0).then_some(());
         }
-        let check = this.get::<CHECK>();
-        if check != 0 {
-            let (offset, delta) = ((check & !UDP) as usize, this.get::<PSEUDO_HEADER>());
-            let flags = BPF_F_PSEUDO_HDR | if check & UDP != 0 { BPF_F_MARK_MANGLED_0 } else { 0 };
+        let offset_and_flag = this.get::<CHECK>();
+        if offset_and_flag != 0 {
+            let (offset, delta) = ((offset_and_flag & !UDP) as usize, this.get::<PSEUDO_HEADER>());
+            let flags = BPF_F_PSEUDO_HDR
+                | if offset_and_flag & UDP != 0 { BPF_F_MARK_MANGLED_0 } else { 0 };
             ctx.l4_csum_replace(offset, 0, delta.into(), flags.into()).ok()?;
         }
         let change = this.get::<PACKET_SUM>();

@@ -29,22 +29,23 @@ pub(super) fn position<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u
     is_trusted.then_some(position)
 }
 
+/// Whether a peer's data plane has sent the frame, and not a client on that peer's host.
 #[inline(always)]
 pub(super) fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool {
-    let Some(number) = maps::peer(ethernet.src_addr) else {
+    let Some(node_index) = maps::peer(ethernet.src_addr) else {
         return false;
     };
-    let Some(node) = NODES.get(number) else {
+    let Some(node) = NODES.get(node_index) else {
         return false;
     };
-    if number == u32::from(THIS_NODE) {
+    if node_index == u32::from(THIS_NODE) {
         return false;
     }
 
     // Clients on the peer's host share its MAC address, so exclude its source IP. Tunnel packets always come from its
     // data plane.
     F::source(ip) != F::of_node(node)
-        || is_same_mac(&node::tunnelled(number).octets, &ethernet.src_addr)
+        || is_same_mac(&node::tunnelled(node_index).octets, &ethernet.src_addr)
 }
 
 /// Whether clients send packets for `destination` to this host. Rarely called, and not inlined to keep callers' stack

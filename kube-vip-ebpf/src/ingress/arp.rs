@@ -24,6 +24,8 @@ const ETHERNET_IPV4: ([u8; 2], [u8; 2], u8, u8) = ([0, 1], [8, 0], 6, 4);
 const REQUEST: [u8; 2] = [0, 1];
 const REPLY: [u8; 2] = [0, 2];
 
+/// Drops another host's illegitimate claim to a VIP. Turns a request for a VIP into its reply if this host owns the
+/// VIP, and otherwise drops it.
 #[inline(always)]
 fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let ctx = packet.context();
@@ -66,11 +68,11 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     // ARP probes (sender 0.0.0.0, RFC 5227 §2.1.1) are answered too, so that other hosts' duplicate address detection
     // works.
     arp.oper = REPLY;
-    let address = arp.tpa;
+    let requested = arp.tpa;
     arp.tha = arp.sha;
     arp.tpa = arp.spa;
     arp.sha = own_mac;
-    arp.spa = address;
+    arp.spa = requested;
     ethernet.dst_addr = arp.tha;
     ethernet.src_addr = own_mac;
 

@@ -12,6 +12,8 @@ use crate::hook::Hook;
 use crate::packet::length;
 use crate::{count, maps};
 
+/// Selects the packet's slot. Delivers the packet if it has an established flow here, forwards it if its backend is on
+/// a peer, or else names the stage that continues.
 #[inline(always)]
 pub(super) fn handle<F: Family>(
     arrival: Arrival,
@@ -50,7 +52,7 @@ pub(super) fn handle<F: Family>(
 
     // Established flows continue even if the frontend has no backends.
     if is_ours || chosen.slot.was_here() {
-        let is_ongoing = transport.has_connections() && !transport.opens;
+        let is_mid_connection = transport.has_connections() && !transport.opens;
         if let Some(verdict) = deliver::known::<F>(ctx, ip, transport, bytes, chosen) {
             return verdict;
         }
@@ -58,10 +60,11 @@ pub(super) fn handle<F: Family>(
             return Verdict::resume(chosen);
         }
         if is_ours {
-            return if is_ongoing { Verdict::stray(chosen) } else { Verdict::open(chosen) };
+            return if is_mid_connection { Verdict::stray(chosen) } else { Verdict::open(chosen) };
         }
     }
 
+    // Another host than the slot's may have reported this session, which `resume` checks.
     if chosen.slot.has_history() && ports.protocol == protocol::UDP && maps::replicates() {
         return Verdict::resume(chosen);
     }

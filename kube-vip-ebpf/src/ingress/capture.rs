@@ -53,6 +53,8 @@ fn draft() -> Option<&'static mut CapturedPacket> {
     CAPTURE_DRAFT.get_ptr_mut(0).map(|draft| unsafe { &mut *draft })
 }
 
+/// Copies the start of the frame into the draft: as it has [`ARRIVED`], or as it was [`REWRITTEN`]. Switches capturing
+/// off once its deadline has passed.
 #[inline(always)]
 fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
     let parities = counter_parities()?;
@@ -67,6 +69,7 @@ fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
         }
         &mut draft.frames[0]
     } else {
+        // This leaves the bits of the counters that have changed since the arrival.
         draft.reasons ^= parities;
         &mut draft.frames[1]
     };
@@ -95,6 +98,7 @@ fn counter_parities() -> Option<u64> {
     Some(bits)
 }
 
+/// Sends the draft to the reader, unless there is a pattern that neither frame contains.
 #[inline(always)]
 fn send(ctx: impl Hook, action: u64) -> Option<()> {
     // SAFETY: as in `deadline`.

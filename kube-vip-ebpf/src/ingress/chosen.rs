@@ -18,7 +18,7 @@ pub struct Chosen {
     pub restricted: bool,
 }
 
-const POSITION: u32 = 32;
+const POSITION_SHIFT: u32 = 32;
 const POSITION_MASK: u64 = 0xf;
 const HOST_ADDRESS: u64 = 1 << 36;
 const RESTRICTED: u64 = 1 << 37;
@@ -45,12 +45,12 @@ impl Chosen {
         let host_address = if self.host_address { HOST_ADDRESS } else { 0 };
         let restricted = if self.restricted { RESTRICTED } else { 0 };
 
-        self.slot.to_bits() as u64 | position << POSITION | host_address | restricted
+        self.slot.to_bits() as u64 | position << POSITION_SHIFT | host_address | restricted
     }
 
     #[inline(always)]
     pub const fn unpack(word: u64) -> Self {
-        let position = match (word >> POSITION & POSITION_MASK) as u8 {
+        let position = match (word >> POSITION_SHIFT & POSITION_MASK) as u8 {
             0 => None,
             position => Some(position - 1),
         };

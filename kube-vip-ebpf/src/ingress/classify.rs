@@ -33,6 +33,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
 /// Sentinel outside the range of IP protocol numbers.
 const NO_PROTOCOL: u32 = 1 << 8;
 
+/// Passes a packet whose destination misses the filter, and names the next stage for any other.
 #[inline(always)]
 fn handle<F: Family>(
     arrival: Arrival,
@@ -47,11 +48,11 @@ fn handle<F: Family>(
 
     let bit = F::bit(F::destination(ip));
     // Avoids `Option`: kernels before 6.3 reject reading the uninitialised payload of `None`.
-    let number = F::plain(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
-    let protocol = number as u8;
+    let protocol_number = F::plain(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
+    let protocol = protocol_number as u8;
     let offset = TransportOffset::of::<F>(protocol, &cursor, ctx);
 
-    if number < NO_PROTOCOL
+    if protocol_number < NO_PROTOCOL
         && matches!(protocol, protocol::TCP | protocol::UDP)
         && let Some(transport) = transport::parse(&mut cursor, protocol)
         && let Some(filter) = FILTER.get(TRANSPORT)
@@ -68,7 +69,11 @@ fn handle<F: Family>(
     if !FILTER.get(ADDRESSES).is_some_and(|filter| bit.is_set(filter)) {
         return NOT_OURS;
     }
-    if number == F::ENCAPSULATED.into() { Verdict::DECAPSULATE } else { Verdict::SLOW_PATH }
+    if protocol_number == F::ENCAPSULATED.into() {
+        Verdict::DECAPSULATE
+    } else {
+        Verdict::SLOW_PATH
+    }
 }
 
 /// Whether a client's new flow has come by a route that the agent no longer announces. That ends balancing.

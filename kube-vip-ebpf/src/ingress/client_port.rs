@@ -30,7 +30,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Tries one port. `None` drops the packet: parsing failed or no port is free.
+/// Tries one client port towards the backend: first the client's own, then substitutes. The verdict starts the flow
+/// with that port, or asks for the next round. `None` drops the packet: parsing failed or no port is free.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -46,8 +47,9 @@ fn handle<F: Family>(
 
     // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8). Port 0 is reserved (RFC 6335 §6).
     if (attempt == 0 || ports.protocol != protocol::SCTP) && port != 0 {
-        let replies = Ports { source: backend.port, destination: port, ..ports };
-        let reply = F::tuple(F::bytes(&backend.address), F::source(ip), replies);
+        let reply_ports = Ports { source: backend.port, destination: port, ..ports };
+        let reply = F::tuple(F::bytes(&backend.address), F::source(ip), reply_ports);
+        // The second pass over the same ports takes them by force.
         if reclaim::<F>(&reply, u32::from(round) >= PORT_ATTEMPTS) {
             return Some(Verdict::begin(chosen, port));
         }
@@ -84,23 +86,25 @@ pub(super) fn reclaim<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     !direct_flows::has_reply::<F>(reply) && reclaim_from_balanced::<F>(reply, force)
 }
 
+/// Removes the records of a balanced flow that has this reply tuple, unless the flow is ongoing. Returns whether the
+/// tuple is free.
 #[inline(never)]
 fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     let (server, client, ports) = F::tuple_parts(reply);
-    if let Some(vip) = maps::in_place(F::half(), reply) {
+    if let Some(origin) = maps::in_place(F::half(), reply) {
         if !force {
             return false;
         }
         // Removal fails only if the entry is already gone.
-        let _ = F::half().remove(record::flow_tuple::<F>(client, ports, vip));
+        let _ = F::half().remove(record::flow_tuple::<F>(client, ports, origin));
         let _ = F::half().remove(reply);
     }
 
-    let Some(vip) = maps::in_place(F::replies(), reply) else {
+    let Some(origin) = maps::in_place(F::replies(), reply) else {
         return true;
     };
 
-    let flow = record::flow_tuple::<F>(client, ports, vip);
+    let flow = record::flow_tuple::<F>(client, ports, origin);
     let now = maps::clock();
     let is_ongoing = maps::read(F::flows(), &flow, |backend| {
         let (address, port, _) = F::parts(backend);
@@ -112,7 +116,7 @@ fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
         let marks = backend.marks();
         let seen = backend.seen();
         match ports.protocol {
-            protocol::UDP => !is_over(now, seen) || !is_over(now, vip.seen()),
+            protocol::UDP => !is_over(now, seen) || !is_over(now, origin.seen()),
             _ if force => !has_ended(marks, seen, now),
             _ => !is_forgotten(marks, seen, now),
         }

@@ -17,6 +17,7 @@ use crate::hook::Hook;
 use crate::maps::{Entries as _, NODES, SETTINGS};
 use crate::packet::Packet;
 
+/// Readdresses the segment to this host's closed port, and records the way back for the RST. `None` if it cannot.
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Action> {
     if !budget::spend(F::FLOW_GROUP) {
@@ -32,22 +33,23 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     };
     let mut transport = transport::parse(&mut cursor, protocol::TCP)?;
 
-    let port = SETTINGS.get(0)?.closed_port;
-    let here = F::of_node(NODES.get(THIS_NODE.into())?);
-    if port == 0 || !F::is_answerable(here) {
+    let closed_port = SETTINGS.get(0)?.closed_port;
+    let host_address = F::of_node(NODES.get(THIS_NODE.into())?);
+    if closed_port == 0 || !F::is_answerable(host_address) {
         return None;
     }
 
     let client = F::source(ip);
     let vip = F::destination(ip);
     let ports = transport.ports;
-    let reply_ports = Ports { source: port, destination: ports.source, protocol: ports.protocol };
-    let reply = F::tuple(here, client, reply_ports);
+    let reply_ports =
+        Ports { source: closed_port, destination: ports.source, protocol: ports.protocol };
+    let reply = F::tuple(host_address, client, reply_ports);
     // The source may be spoofed, so the record goes into the half-open table.
     F::half().insert(&reply, F::endpoint(vip, ports.destination, NO_BACKEND), 0).ok()?;
 
-    transport.set_destination(ctx, port, F::change(vip, here));
-    F::set_destination(ctx, ip, here);
+    transport.set_destination(ctx, closed_port, F::change(vip, host_address));
+    F::set_destination(ctx, ip, host_address);
     F::set_ttl(ctx, ip, REFUSED_TTL);
     Some(Action::Pass)
 }

@@ -28,7 +28,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// `port` is the source port towards the backend; 0 keeps the recorded or original one. `None` if parsing fails.
+/// Records a new flow and delivers its first packet. `port` is the source port towards the backend; 0 keeps the
+/// recorded or original one. `None` if parsing fails.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -52,6 +53,7 @@ fn handle<F: Family>(
         let bytes = length(ctx, F::length(ip));
         return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
     }
+    // Another flow may have the reply tuple, so look for a substitute port.
     if port == 0 {
         return Some(Verdict::client_port(chosen, 0));
     }
@@ -72,33 +74,37 @@ fn is_for_main_uplink<F: Family>(ctx: impl Hook, ethernet: &EthHdr) -> bool {
 const OTHER_BACKEND: u32 = 1 << 16;
 const NO_RECORD: u32 = 2 << 16;
 
-/// Records both directions of a new flow and sets its substitute port. `None` if an insert fails or another
-/// flow has the reply tuple.
+/// Records both directions of a new flow and sets its substitute port. `port` is the client's port towards the backend;
+/// 0 keeps the recorded or original one. `None` if an insert fails or another flow has the reply tuple.
 #[inline(always)]
 fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
 
     let is_first_attempt = flow_cache::is_new_handshake::<F>(flow);
     let established = maps::inlined(F::flows(), flow);
-    let known_port = recorded_port::<F>(established.as_deref(), endpoint);
-    let can_reuse = known_port < OTHER_BACKEND && ports.protocol != protocol::UDP;
+    // This is a port only if the record has the same backend, and otherwise `OTHER_BACKEND` or `NO_RECORD`.
+    let established_port = recorded_port::<F>(established.as_deref(), endpoint);
+    let has_reusable_record = established_port < OTHER_BACKEND && ports.protocol != protocol::UDP;
 
     let is_substituted = port != 0 && port != ports.source;
+    // Without a given port, keep that of an earlier record for the same backend.
     if port != 0 {
         *endpoint.client_port() = if is_substituted { port } else { 0 };
-    } else if can_reuse {
-        *endpoint.client_port() = known_port as u16;
+    } else if has_reusable_record {
+        *endpoint.client_port() = established_port as u16;
     } else if !is_first_attempt {
-        let half_port = recorded_port::<F>(maps::inlined(F::half(), flow).as_deref(), endpoint);
-        if half_port < OTHER_BACKEND {
-            *endpoint.client_port() = half_port as u16;
+        let half_open_port =
+            recorded_port::<F>(maps::inlined(F::half(), flow).as_deref(), endpoint);
+        if half_open_port < OTHER_BACKEND {
+            *endpoint.client_port() = half_open_port as u16;
         }
     }
 
     let reply = record::reply_tuple::<F>(client, ports, endpoint);
+    // `None` if no established flow has the reply tuple, and otherwise whether this one has it.
     let owns_reply =
         maps::inlined(F::replies(), &reply).map(|origin| reclaim::<F>(origin, flow, &reply));
-    if can_reuse
+    if has_reusable_record
         && owns_reply == Some(true)
         && let Some(established) = established
     {
@@ -106,12 +112,13 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
         // §4).
         *established.flags() &= !STATE;
         *established.stamp() = 0;
-        *endpoint.client_port() = known_port as u16;
+        *endpoint.client_port() = established_port as u16;
         handshake::count(backend_id::<F>(endpoint), handshake::OPENED);
         return Some(());
     }
 
-    if known_port != NO_RECORD {
+    // The new flow replaces the established one.
+    if established_port != NO_RECORD {
         record::remove_flow::<F>(flow);
     }
     match owns_reply {
@@ -139,6 +146,7 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
         F::nat_remove(flow);
     }
 
+    // The flow cache can hold a handshake in place of the half-open table.
     if is_first_attempt && flow_cache::add_handshake::<F>(flow, endpoint) {
         return Some(());
     }
@@ -161,7 +169,7 @@ fn backend_id<F: Family>(record: &F::Endpoint) -> u32 {
     id
 }
 
-/// Reserves the reply tuple. Returns false if another flow has it.
+/// Reserves the reply tuple for `flow` and counts the handshake. Returns false if another flow has it.
 #[inline(always)]
 fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
@@ -174,6 +182,7 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
         return true;
     }
 
+    // The tuple is taken, but perhaps by an earlier attempt of the same flow.
     let is_reused = maps::change(F::half(), reply, |origin| {
         let is_ours = reclaim::<F>(origin, flow, reply);
         if is_ours {

@@ -26,7 +26,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     verdict.pack()
 }
 
-/// `None` if parsing or resizing the frame fails.
+/// Removes the outer header if the packet comes from a peer's tunnel, and has it classified again. `None` if parsing or
+/// resizing the frame fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     const NOT_OURS: Option<Verdict> = Some(Verdict::done(Action::Next));
@@ -58,6 +59,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return NOT_OURS;
     }
 
+    // An unknown sender is treated like a peer on a shared link: neither may use a tunnel.
     let sender = maps::peer_at_inlined(&F::address(F::source(outer))).unwrap_or(LINKED);
     if !matches_reverse_path::<F>(ctx, ethernet, sender) && is_for_other_host(ctx, ethernet) {
         return NOT_OURS;
@@ -73,14 +75,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return Some(Verdict::done(Action::Drop));
     }
 
-    let destination = ethernet.dst_addr;
+    let destination_mac = ethernet.dst_addr;
     let ether_type = ethernet.ether_type;
     packet.adjust_head(Headroom::Bytes(-(size_of::<F::Header>() as i32)))?;
     let mut cursor = Cursor::new(packet);
     let stripped = cursor.take::<EthHdr>()?;
 
     // Replace the router's MAC with the pseudo MAC that identifies the sender in `PEERS`.
-    stripped.dst_addr = destination;
+    stripped.dst_addr = destination_mac;
     stripped.src_addr = node::tunnelled(sender).octets;
     stripped.ether_type = ether_type;
     count::reason(Reason::Decapsulated);

@@ -45,6 +45,7 @@ pub(super) fn known<F: Family>(
         let signs = transport.signs;
         let marks = endpoint.marks();
         if signs.fin || signs.rst || marks & STATE != 0 {
+            // The connection has ended here, so the segment may belong to a newer one on another host.
             if chosen.may_be_elsewhere() && has_ended(marks, endpoint.seen(), maps::clock()) {
                 return None;
             }
@@ -70,7 +71,7 @@ pub(super) fn to<F: Family>(
     Verdict::done(Action::Pass)
 }
 
-/// Returns the backend's id.
+/// Readdresses the packet to `endpoint`, and replaces the TTL mark if it comes from a peer. Returns the backend's id.
 #[inline(always)]
 pub(super) fn rewrite<F: Family>(
     ctx: impl Hook,

@@ -23,7 +23,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::done(Action::Next)).pack()
 }
 
-/// `None` if the packet passes unchanged.
+/// Gives a direct connection's packet its substitute port, if it has one. Otherwise checks a new connection for a
+/// collision with a balanced flow, and remembers it. `None` if the packet passes unchanged.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -92,7 +93,8 @@ fn substitute_port<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 
     record.substitute_port()
 }
 
-/// Another flow may have taken the substitute port of an idle or closed connection.
+/// Whether the reply record still belongs to `flow`. Another flow may have taken the substitute port of an idle or
+/// closed connection.
 #[inline(never)]
 fn has_reply_record<F: Family>(flow: &F::Tuple, record: &F::Endpoint) -> bool {
     let (client, backend, ports) = F::tuple_parts(flow);
@@ -113,15 +115,16 @@ enum Tuple {
     InUse,
 }
 
-/// Takes a reply tuple from a balanced flow that has finished.
+/// Takes a reply tuple from a balanced flow that has finished, by removing its records. If a TCP connection may still
+/// be alive, its records are only marked, and the backend's SYN-ACK removes them.
 #[inline(never)]
 fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
     let origin = maps::in_place(F::replies(), reply).or_else(|| maps::in_place(F::half(), reply));
     let Some(origin) = origin else { return Tuple::Free };
 
     let (_, client, ports) = F::tuple_parts(reply);
-    let balanced = record::flow_tuple::<F>(client, ports, origin);
-    let state = state::<F>(&balanced, reply, origin);
+    let balanced_flow = record::flow_tuple::<F>(client, ports, origin);
+    let state = state::<F>(&balanced_flow, reply, origin);
     if state == State::Open {
         return Tuple::InUse;
     }
@@ -139,7 +142,7 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
     let _ = F::replies().remove(reply);
     let _ = F::half().remove(reply);
     if state == State::Closed || ports.protocol == protocol::SCTP {
-        record::forget::<F>(&balanced, reply);
+        record::forget::<F>(&balanced_flow, reply);
     }
     count::reason(Reason::FlowReplaced);
     Tuple::Free

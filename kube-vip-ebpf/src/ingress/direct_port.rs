@@ -25,6 +25,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     Verdict::done(Action::Pass).pack()
 }
 
+/// Finds a free substitute port, records it and rewrites the packet. `None` if there is no port or no room for the
+/// records.
 #[inline(always)]
 fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
     if !budget::spend(F::FLOW_GROUP) || !budget::spend_confirmed(F::FLOW_GROUP) {
@@ -34,6 +36,7 @@ fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
     let ctx = packet.context();
     let (_, ip, mut transport) = locate::headers::<F>(packet)?;
     let seed = port_seed::<F>(ip, transport.ports);
+    // Attempt 0 would be the client's own port, which is taken.
     for attempt in 1..PORT_ATTEMPTS {
         let port = candidate_port(seed, attempt);
         let ports = Ports { destination: port, ..transport.ports.reversed() };
@@ -66,6 +69,7 @@ fn insert<F: Family>(reply: &F::Tuple, original_port: u16) -> bool {
         return false;
     }
 
+    // The flow's record differs from the reply's only in its client port and flags.
     let flow = F::tuple(client, backend, Ports { source: original_port, ..ports.reversed() });
     *record.client_port() = ports.destination;
     *record.flags() = DIRECT;

@@ -20,14 +20,18 @@ use crate::hook::Hook;
 use crate::packet::Packet;
 use crate::{budget, count, helpers};
 
+/// Runs the stages from the one that the packed verdict `word` names, and returns the final action.
 #[inline(always)]
 pub(super) fn finish<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
     let word = stages::<F>(packet, word);
     if word & KIND == REDIRECT { redirect(word as u32) } else { Action::from_number(word) }
 }
 
+/// Runs each stage that the packed verdict `word` names, and returns the last verdict. The stages are listed in the
+/// order in which they can follow each other.
 #[inline(always)]
 fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
+    // The fast path may have admitted a new flow already, which then skips this group.
     if word & KIND != BEGIN {
         if word & KIND == CLASSIFY {
             word = loops::run::<F>(packet, word);
@@ -56,6 +60,7 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
             }
         }
 
+        // Before a flow starts here, it may have to return to the owner, or for UDP to visit other hosts.
         if word & KIND == RESUME {
             word = resume::run::<F>(packet, word & !KIND);
             if word & KIND == OPEN {
@@ -102,6 +107,7 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
         word = unknown_connection::<F>(packet, word);
     }
 
+    // A packet without a frontend may be the reply of a NAT flow.
     if word & KIND == UNBALANCED {
         word = nat_reply::run::<F>(packet, word);
         if Verdict::is_final(word) {
@@ -110,6 +116,7 @@ fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
         word = unbalanced::<F>(packet, word);
     }
 
+    // Later fragments repeat the first one's verdict, so it is recorded before a tunnel header is added.
     if word & FIRST_FRAGMENT != 0 {
         word = fragments::remember::<F>(packet, word);
     }
@@ -174,6 +181,7 @@ fn begin<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
         return word;
     }
 
+    // The client's port collides with another flow. Search for a substitute, and then record the flow again.
     for _ in 0..client_port::ROUNDS {
         word = client_port::run::<F>(packet, word & !KIND);
         if word & KIND != CLIENT_PORT {

@@ -16,7 +16,8 @@ use crate::{count, ownership};
 const V4: ([u8; 2], u8) = ([8, 0], 0);
 const V6: ([u8; 2], u8) = ([128, 0], 129);
 
-/// `None` if the packet is not an echo request.
+/// Turns an echo request into its reply, or drops it if this host must not answer. `None` if the packet is not an echo
+/// request.
 #[inline(always)]
 pub(super) fn handle<F: Family>(
     ctx: impl Hook,

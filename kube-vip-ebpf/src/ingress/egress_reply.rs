@@ -21,7 +21,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
 }
 
-/// `None` if the packet cannot be such a reply.
+/// Tunnels a reply to the node that has its port block, or else passes it to nftables. `None` if the packet cannot be
+/// such a reply.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -49,14 +50,21 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     Some(Verdict::done(Action::Pass))
 }
 
-/// The block of the destination port, of an echo reply's identifier, or of the packet that an error quotes.
+/// The block of the destination port, of an echo reply's identifier, or of the packet that an error quotes. A block is
+/// the high byte of such a number. `None` if the packet cannot be a reply to egress.
 #[inline(always)]
 fn block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>, protocol: u8) -> Option<u8> {
+    /// Ports below this are system ports (RFC 6335 §6).
+    const FIRST_USER_PORT: u16 = 1024;
+    const ICMP_HEADER_BYTES: usize = 8;
+    const ECHO_REPLY_V4: u8 = 0;
+    const ECHO_REPLY_V6: u8 = 129;
+
     if has_ports(protocol) {
         let transport = transport::parse(cursor, protocol)?;
         let port = transport.ports.destination;
-        let is_reserved =
-            egress::is_usable(egress::block(port)) || (protocol == protocol::UDP && port < 1024);
+        let is_reserved = egress::is_usable(egress::block(port))
+            || (protocol == protocol::UDP && port < FIRST_USER_PORT);
         return (is_reserved && !transport.opens).then_some(egress::block(port));
     }
     if protocol != F::ICMP {
@@ -64,24 +72,25 @@ fn block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>, protocol: u8) -> Op
     }
 
     if error::is_icmp_error::<F>(cursor) {
-        cursor.skip(8);
+        cursor.skip(ICMP_HEADER_BYTES);
         let quoted = cursor.take::<F::Header>()?;
         let protocol = F::payload(ctx, quoted, cursor).protocol()?;
-        let [port, _, _, _, identifier, ..] = cursor.take::<[u8; 8]>()?;
+        // The quoted packet was sent from the VIP, so its source port counts.
+        let [port_block, _, _, _, identifier_block, ..] = cursor.take::<[u8; 8]>()?;
 
         let block = if protocol == F::ICMP {
-            *identifier
+            *identifier_block
         } else if has_ports(protocol) {
-            *port
+            *port_block
         } else {
             return Some(egress::PORTLESS);
         };
         return (block != egress::PORTLESS).then_some(block);
     }
 
-    let [kind, _, _, _, identifier, ..] = cursor.take::<[u8; 8]>()?;
-    let echo_reply = if F::IS_V4 { 0 } else { 129 };
-    (*kind == echo_reply && egress::is_usable(*identifier)).then_some(*identifier)
+    let [kind, _, _, _, identifier_block, ..] = cursor.take::<[u8; 8]>()?;
+    let echo_reply = if F::IS_V4 { ECHO_REPLY_V4 } else { ECHO_REPLY_V6 };
+    (*kind == echo_reply && egress::is_usable(*identifier_block)).then_some(*identifier_block)
 }
 
 #[inline(always)]

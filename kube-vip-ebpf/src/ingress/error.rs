@@ -90,7 +90,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
 }
 
-/// `None` if the quoted packet belongs to no frontend.
+/// Delivers an ICMP error to the local backend of the flow that it quotes, or forwards it to the host that should have
+/// that flow. `None` if the quoted packet belongs to no frontend.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -118,6 +119,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         if let Some(endpoint) =
             record::flow::<F>(&flow).or_else(|| record::half_open_flow::<F>(&flow))
         {
+            // The flow is here: make the error quote the reply as the backend has sent it.
             let (address, port, backend) = F::parts(&endpoint);
             let port = port.to_be_bytes();
             let client_port = match endpoint.substitute_port() {
@@ -149,7 +151,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         }
 
         if is_ours {
-            // Without this, a connection whose slot has moved could not discover its path MTU.
+            // Follow a stray report, or a connection whose slot has moved could not discover its path MTU.
             let is_first_attempt = F::ttl(ip) == mark::ttl(0) || mark::entry(F::ttl(ip)) == 0;
             if is_first_attempt
                 && !is_for_other_host(ctx, ethernet)
@@ -170,6 +172,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         }
     }
 
+    // The slot is on another host.
     let hop = maps::node(slot).map(F::hop).filter(|hop| hop.ifindex != 0);
     Some(match hop {
         None => forward::dropped(ctx, Reason::NoNextHop, ethernet.src_addr),

@@ -29,6 +29,7 @@ use crate::packet::{Packet, length};
 use crate::plain::{self, ACK, FIN, FLAGS, Headers, RST, SYN, decline, expected, is_udp, ports};
 use crate::{abandoned, count, ethertype, flow_cache, record, relay_cache};
 
+/// Balances a plain IPv4 or IPv6 packet. `None` leaves it to the general path.
 #[inline(always)]
 pub(super) fn handle(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -44,6 +45,8 @@ pub(super) fn handle(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     balance::<V6>(ctx, expected!(Cursor::new(packet).take()))
 }
 
+/// Passes an unrelated packet, forwards one whose slot is on a peer, and delivers one of an established flow. For
+/// others, it names the next stage. `None` leaves the packet to the general path.
 #[inline(always)]
 fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdict> {
     let Both(ethernet, Both(ip, transport)) = headers;
@@ -64,6 +67,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         maps::cached_frontend(F::frontend_key(F::destination(ip), ports::<F>(ip, transport)))
     else {
         cold_path();
+        // Without a cached frontend, the fast path can only relay a reply to Pod egress.
         return relay_cache::relay::<F>(ctx, headers).map(|()| Verdict::done(Action::Transmit));
     };
     if frontend.flags & CLIENT_AFFINITY != 0 {
@@ -85,6 +89,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         }
 
         let slot = pick::inlined(frontend, hash::<F>(frontend, ip, transport))?;
+        // Peers have higher indices than this host, and an empty slot has 0.
         if slot.node() > THIS_NODE {
             return forward::<F>(ctx, ethernet, ip, frontend, slot);
         }
@@ -106,6 +111,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
 
     cold_path();
     count::frontend(ctx, frontend.id, length(ctx, F::length(ip)));
+    // No established flow matches. The next stage needs the slot, which a peer's packet has skipped above.
     let chosen = if is_marked::<F>(ip) {
         Chosen::new(
             frontend.flags,
@@ -124,6 +130,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         });
     }
 
+    // A local backend without source ranges, rate limit or missing routes needs no further checks.
     let is_admitted = chosen.slot.node() == THIS_NODE
         && !chosen.restricted
         && frontend.interval == 0
@@ -135,7 +142,8 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     Some(verdict)
 }
 
-/// Such packets need [`balance`](super::balance), but rarely the stages before it.
+/// Sends a packet with session affinity on to the `located` stage. Such packets need [`balance`](super::balance), but
+/// rarely the stages before it.
 #[inline(always)]
 fn with_affinity<F: Family>(ip: &F::Header, transport: &plain::Transport) -> Option<Verdict> {
     if loops::is_near_mark(F::ttl(ip)) || abandoned::watches_routes(true) {
@@ -160,6 +168,8 @@ fn is_marked<F: Family>(ip: &F::Header) -> bool {
     F::ttl(ip) == mark::ttl(0)
 }
 
+/// Forwards a client's packet to the slot's host on the same link, or names the NAT or tunnel stage. `None` leaves it
+/// to the general path.
 #[inline(always)]
 fn forward<F: Family>(
     ctx: impl Hook,
@@ -170,16 +180,19 @@ fn forward<F: Family>(
 ) -> Option<Verdict> {
     if slot.has_history() {
         cold_path();
+        // The flow may still be on this host, or on one that has reported it.
         if slot.was_here() || (is_udp::<F>(ip) && visit::may_know_better(frontend)) {
             return decline();
         }
     }
+    // Such a low TTL needs another position in the mark.
     if F::ttl(ip) <= DELIVERED_TTL {
         return decline();
     }
 
     let node = expected!(maps::node(slot));
     let hop = F::hop(node);
+    // The general path handles other interfaces, flooded frames, and clients on the backend's host.
     if hop.ifindex != ctx.ifindex()
         || !is_same_mac(&ethernet.dst_addr, &hop.source_mac.octets)
         || forward::is_client_of::<F>(ip, node)
@@ -195,6 +208,7 @@ fn forward<F: Family>(
             _ => Some(Verdict::tunnel(TunnelTarget { target: Target::of(slot), position: 0 })),
         };
     }
+    // The frame would go back to its sender.
     if is_same_mac(&ethernet.src_addr, &hop.mac.octets) {
         return decline();
     }
@@ -208,6 +222,8 @@ fn forward<F: Family>(
     Some(Verdict::done(Action::Transmit))
 }
 
+/// Delivers a packet of the established flow whose record is `endpoint`, and tracks how a TCP connection closes. `None`
+/// leaves it to the general path.
 #[inline(always)]
 fn deliver<F: Family>(
     ctx: impl Hook,
@@ -249,7 +265,8 @@ fn delivered<F: Family>(
     Verdict::done(Action::Pass)
 }
 
-/// `None` if the connection ended so long ago that the segment may belong to another one.
+/// Applies a segment's TCP control `bits` to its flow record. `None` if the connection ended so long ago that the
+/// segment may belong to another one.
 #[inline(always)]
 fn track_close(endpoint: &mut impl Record, bits: u8) -> Option<()> {
     let now = maps::clock();
@@ -267,6 +284,7 @@ fn track_close(endpoint: &mut impl Record, bits: u8) -> Option<()> {
     Some(())
 }
 
+/// Readdresses a plain packet to `endpoint`, and returns the backend's id.
 #[inline(always)]
 fn rewrite<F: Family>(
     ctx: impl Hook,
@@ -275,8 +293,8 @@ fn rewrite<F: Family>(
     protocol: u8,
     endpoint: &F::Endpoint,
 ) -> u32 {
-    let length = F::length(ip).wrapping_sub(size_of::<F::Header>() as u32) as u16;
-    let pseudo_header = F::pseudo(F::source(ip), F::destination(ip), protocol, length);
+    let transport_length = F::length(ip).wrapping_sub(size_of::<F::Header>() as u32) as u16;
+    let pseudo_header = F::pseudo(F::source(ip), F::destination(ip), protocol, transport_length);
 
     let ports = Ports { protocol, ..ports::<F>(ip, transport) };
     let transport = Transport::plain(ctx, pseudo_header, ports, transport);

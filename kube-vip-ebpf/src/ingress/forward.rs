@@ -67,6 +67,8 @@ impl TunnelTarget {
     }
 }
 
+/// Forwards the packet to its slot's host, or names the NAT stage if replies would bypass our programs.
+/// `may_be_translated` says that an older NAT flow may exist, which is checked first if the slot was here.
 #[inline(always)]
 pub(super) fn handle<F: Family>(
     ctx: impl Hook,

@@ -43,11 +43,13 @@ fn first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -
     verdict
 }
 
+/// Stores the verdict and the rewritten headers for later fragments. `None` if nothing was stored.
 #[inline(always)]
 fn record_fate<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Option<()> {
     let key = maps::kept_fragment()?;
     let mut cursor = Cursor::new(packet);
     let link = cursor.take::<[Word; 3]>()?.map(u32::from_ne_bytes);
+    // Skip the EtherType.
     cursor.take::<[u8; 2]>()?;
     let ip = cursor.take::<F::Header>()?;
 
@@ -81,6 +83,7 @@ fn later_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 
     apply_fate::<F>(packet).unwrap_or(Verdict::done(Action::Drop).pack())
 }
 
+/// Rewrites a later fragment as its first one was, and returns the same packed verdict. `None` drops it.
 #[inline(always)]
 fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     const PASS: u64 = Verdict::done(Action::Pass).pack();
@@ -111,14 +114,16 @@ fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
         return None;
     };
 
+    // A fragment may go from one tunnel into another only if that cannot form a loop.
     if fate.verdict & KIND == TUNNEL && node::is_tunnelled(&ethernet.src_addr) {
-        let next = mark::ttl(TunnelTarget::unpack(fate.verdict).position);
-        if mark_progress(F::ttl(ip).into(), next.into(), vip.owner) == BACKWARD {
+        let next_ttl = mark::ttl(TunnelTarget::unpack(fate.verdict).position);
+        if mark_progress(F::ttl(ip).into(), next_ttl.into(), vip.owner) == BACKWARD {
             count::reason(Reason::BackToSender);
             return None;
         }
     }
 
+    // The first fragment was sent on, so use the same MAC addresses.
     if fate.verdict != PASS {
         let [[a, b, c, d], [e, f, g, h], [i, j, k, l]] = fate.link.map(u32::to_ne_bytes);
         let next_mac = [a, b, c, d, e, f];
@@ -155,13 +160,15 @@ const BACKWARD: u32 = 0;
 const UNCERTAIN: u32 = 1;
 const FORWARD: u32 = 2;
 
-/// Compares the TTLs with which a fragment arrives and would leave. A global function, which the verifier checks once.
+/// Compares the TTLs with which a fragment arrives and would leave. Returns [`FORWARD`], [`UNCERTAIN`] or [`BACKWARD`].
+/// `owner` is the VIP's index into `NODES`. A global function, which the verifier checks once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mark_progress(arrived: u32, next: u32, owner: u32) -> u32 {
     let Some(arrived) = mark::position(arrived as u8) else { return UNCERTAIN };
     let Some(next) = mark::position(next as u8) else { return UNCERTAIN };
 
+    // A host without a route to the client returns its packets to the owner.
     let is_unrouted = (arrived, next) == (0, unrouted::RETURNED)
         && owner != node::THIS_NODE.into()
         && maps::lacks_routes();

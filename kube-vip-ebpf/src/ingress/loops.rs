@@ -47,7 +47,7 @@ pub(super) fn is_near_mark(ttl: u8) -> bool {
     (mark::ttl(0) - MAX_ROUTERS..=mark::ttl(mark::POSITIONS - 1)).contains(&ttl)
 }
 
-/// `word` is the verdict that stands unless the packet circles.
+/// Drops a packet for a VIP if it circles. `word` is the verdict that stands unless the packet circles.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let mut cursor = Cursor::new(packet);
@@ -82,10 +82,11 @@ fn hash_payload(cursor: &mut Cursor<'_>) -> u64 {
     hash
 }
 
-/// Returns 1 if the packet has arrived too often.
+/// Counts an arrival of the packet with this `hash`. Returns 1 if it has arrived too often in the current period.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_arrival(hash: u64) -> u32 {
+    // The top byte selects one of the 256 entries.
     let Some(entry) = REPEATS.get_ptr_mut((hash >> 56) as u32) else { return 0 };
     // SAFETY: the element stays allocated. A race between CPUs only delays a drop.
     let entry = unsafe { &mut *entry };
@@ -95,6 +96,7 @@ extern "C" fn count_arrival(hash: u64) -> u32 {
     if entry.period != period || entry.arrivals == 0 {
         *entry = Repeats { fingerprint, period, arrivals: 0 };
     }
+    // Another packet has the entry for this period.
     if entry.fingerprint != fingerprint {
         return 0;
     }

@@ -129,7 +129,8 @@ pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     general(packet, word)
 }
 
-/// `word` is the packed verdict that names an IP packet's first stage.
+/// The general path: removes VLAN tags, runs the stages for the frame's protocol, and restores the tags. `word` is the
+/// packed verdict that names an IP packet's first stage.
 #[inline(always)]
 fn general(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
     capture::arrival(packet);

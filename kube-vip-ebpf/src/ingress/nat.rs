@@ -29,7 +29,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// `None` if the headers cannot be parsed.
+/// Translates a packet of an existing NAT flow. Without one, the verdict opens a NAT flow or continues the search for
+/// the connection. `word` is the packed verdict that has led here. `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Verdict> {
     let ctx = packet.context();
@@ -37,16 +38,17 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
     let chosen = || Chosen::unpack(core::hint::black_box(word));
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let is_ongoing = transport.is_tcp() && !transport.opens;
+    let is_mid_connection = transport.is_tcp() && !transport.opens;
 
     let mut former_port = 0;
     if let Some(entry) = F::translation(&flow) {
         if is_over::<F>(entry, &transport) {
+            // The new connection tries the old one's NAT port first.
             if transport.opens {
                 former_port = entry.ports(0).source;
             }
             forget::<F>(&flow, entry);
-        } else if is_ongoing && is_backend_on_new_owner::<F>(ethernet, ip, chosen(), entry) {
+        } else if is_mid_connection && is_backend_on_new_owner::<F>(ethernet, ip, chosen(), entry) {
             return Some(chosen().refuse(Refusal::Closed(Reason::NoFlowReset)));
         } else if let Some(verdict) =
             known::<F>(ctx, ethernet, ip, transport, &flow, entry, Some(chosen()))
@@ -55,8 +57,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
         }
     }
 
-    let is_lost = Verdict::is_stray(word) || Verdict::is_maybe_nat(word) || is_ongoing;
-    Some(if is_lost {
+    let cannot_open = Verdict::is_stray(word) || Verdict::is_maybe_nat(word) || is_mid_connection;
+    Some(if cannot_open {
         Verdict::unestablished(chosen())
     } else {
         Verdict::nat_open(chosen(), former_port)
@@ -131,7 +133,8 @@ pub(super) fn known<F: Family>(
 const NOT_BALANCED: u64 = u64::MAX;
 
 /// Refreshes both entries of a flow, once a second and on state changes. If the opposite entry is gone, deletes the
-/// flow and returns false. Not inlined, to save the caller's stack.
+/// flow and returns false. `word` is a client packet's packed [`Chosen`], or [`NOT_BALANCED`] for a reply. Not inlined,
+/// to save the caller's stack.
 #[inline(never)]
 fn renew<F: Family>(
     ctx: impl Hook,
@@ -155,6 +158,7 @@ fn renew<F: Family>(
         handshake::count(entry.backend(), events);
     }
 
+    // An unknown link leaves an entry's next hop as it is.
     let mut to_backend = Link::UNKNOWN;
     let mut to_client = Link::UNKNOWN;
     if word != NOT_BALANCED {
@@ -168,11 +172,11 @@ fn renew<F: Family>(
     }
 
     // Only a client's packet checks the next hops, so replies must leave its entry due for a refresh.
-    let lag = u32::from(word == NOT_BALANCED && tracking.seen != entry.tracking().seen);
+    let lag_seconds = u32::from(word == NOT_BALANCED && tracking.seen != entry.tracking().seen);
     F::nat_update(flow, tracking, to_backend);
     F::nat_update(
         &reverse,
-        NatState { seen: tracking.seen.wrapping_sub(lag), ..tracking },
+        NatState { seen: tracking.seen.wrapping_sub(lag_seconds), ..tracking },
         to_client,
     );
 

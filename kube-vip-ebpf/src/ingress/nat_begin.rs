@@ -22,7 +22,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// `None` if parsing or a map lookup fails.
+/// Inserts the forward entry with source port `port`, and sends the first packet. `None` if parsing or a map lookup
+/// fails.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -38,6 +39,7 @@ fn handle<F: Family>(
     let state = nat::next(0, false, transport.signs);
     let forward_entry = forward_entry::<F>(F::destination(ip), ports, chosen, port, state)?;
     if !F::nat_insert(&flow, &forward_entry) {
+        // This releases the reply entry, with which the port was reserved.
         forget::<F>(&flow, &forward_entry);
         count::reason(Reason::FlowTableFull);
         return Some(Verdict::done(Action::Drop));
@@ -88,9 +90,9 @@ pub(super) fn source<F: Family>(
     }
 
     // A NAT next hop has no address of its own, so that field can name this host's towards it.
-    let hop = maps::node_index(chosen.slot);
-    let has_source = F::of_node(NODES.get(hop)?) != F::bytes(&Address::default());
-    let node = if has_source { hop } else { THIS_NODE.into() };
-    let here = F::of_node(NODES.get(node)?);
-    Some((here, SETTINGS.get(0)?.nat_ports))
+    let hop_index = maps::node_index(chosen.slot);
+    let has_source = F::of_node(NODES.get(hop_index)?) != F::bytes(&Address::default());
+    let node = if has_source { hop_index } else { THIS_NODE.into() };
+    let host_address = F::of_node(NODES.get(node)?);
+    Some((host_address, SETTINGS.get(0)?.nat_ports))
 }

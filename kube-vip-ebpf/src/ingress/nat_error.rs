@@ -22,7 +22,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::ERROR).pack()
 }
 
-/// `None` if the quoted packet belongs to no NAT flow.
+/// Translates an ICMP error about a NAT flow, and sends it to the flow's other end. `None` if the quoted packet belongs
+/// to no NAT flow.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -48,9 +49,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         destination: u16::from_be_bytes(*source),
         protocol,
     };
-    let from = F::destination(quoted);
-    let to = F::source(quoted);
-    let entry = F::translation(&F::tuple(from, to, ports))?;
+    let quoted_destination = F::destination(quoted);
+    let quoted_source = F::source(quoted);
+    let entry = F::translation(&F::tuple(quoted_destination, quoted_source, ports))?;
     if entry.is_reply() && handshake::is_unreachable::<F>(*type_and_code) {
         handshake::count(entry.backend(), handshake::REFUSED);
     }
@@ -66,15 +67,16 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     let new_ports = entry.ports(protocol);
     let quoted_ports = [new_ports.destination, new_ports.source].map(u16::to_be_bytes);
-    let header_delta = F::change(to, entry.destination()).join(F::change(from, entry.source()));
+    let header_delta = F::change(quoted_source, entry.destination())
+        .join(F::change(quoted_destination, entry.source()));
     let ports_delta = error::port_delta(*source, quoted_ports[0])
         .join(error::port_delta(*destination, quoted_ports[1]));
     let check_delta =
         error::update_quoted_checksum(protocol, check, header_delta.join(ports_delta));
     // Both addresses change twice: in the outer header and in the quoted header.
-    let address_delta = F::error_change(to, entry.destination())
-        .join(F::error_change(from, entry.source()))
-        .join(F::error_change(to, entry.destination()))
+    let address_delta = F::error_change(quoted_source, entry.destination())
+        .join(F::error_change(quoted_destination, entry.source()))
+        .join(F::error_change(quoted_source, entry.destination()))
         .join(F::error_change(F::source(ip), entry.source()));
 
     // The error's checksum cancels out the changes of address below.
@@ -87,7 +89,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     F::set_source(ctx, quoted, entry.destination());
     F::set_destination(ctx, quoted, entry.source());
     // Replace the source too: a router's address may be unroutable or filtered on the other side.
-    let outer = F::change(F::source(ip), entry.source()).join(F::change(to, entry.destination()));
-    F::translate(ctx, ip, entry.source(), entry.destination(), nat::next_ttl(F::ttl(ip)), outer);
+    let outer_delta = F::change(F::source(ip), entry.source())
+        .join(F::change(quoted_source, entry.destination()));
+    F::translate(
+        ctx,
+        ip,
+        entry.source(),
+        entry.destination(),
+        nat::next_ttl(F::ttl(ip)),
+        outer_delta,
+    );
     Some(nat::out::<F>(ctx, ethernet, entry, length(ctx, F::length(ip))))
 }

@@ -11,7 +11,8 @@ use crate::record;
 
 stage!(run[left4, left6, tc_left4, tc_left6] = chosen(handle));
 
-/// `None` if parsing or the node lookup fails.
+/// Forwards the segment to its slot's host, unless it completes a handshake here. `None` if parsing or the node lookup
+/// fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();

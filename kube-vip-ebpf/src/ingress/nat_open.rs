@@ -22,7 +22,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     handle::<F>(packet, word).unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// `None` if parsing or a map lookup fails.
+/// Checks that this host may translate a new flow, and then starts the search for its port. `None` if parsing or a map
+/// lookup fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Verdict> {
     let ctx = packet.context();
@@ -54,7 +55,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
     Some(Verdict::first_nat_port(word))
 }
 
-/// Only the owner gets the replies, so only it may translate.
+/// Forwards the packet to the VIP's owner. Only the owner gets the replies, so only it may translate.
 #[inline(always)]
 fn hand_over<F: Family>(
     ctx: impl Hook,

@@ -17,6 +17,7 @@ use crate::packet::Packet;
 
 stage!(run[nat_seek4, nat_seek6, tc_nat_seek4, tc_nat_seek6] = raw(stage));
 
+/// Runs one round of the port search. If it finds no port, the verdict asks for another round, up to [`MAX_ROUNDS`].
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let ctx = packet.context();
@@ -27,9 +28,9 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     // Unpacking again keeps the fields off the stack during the search.
     let word = core::hint::black_box(word);
     let chosen = Chosen::unpack(word);
-    let turn = Verdict::turn(word);
+    let round = Verdict::turn(word);
     let verdict = match port {
-        0 if u32::from(turn) + 1 < MAX_ROUNDS => Verdict::nat_port(chosen, turn + 1),
+        0 if u32::from(round) + 1 < MAX_ROUNDS => Verdict::nat_port(chosen, round + 1),
         0 => exhausted(ctx, chosen),
         port => Verdict::nat_begin(chosen, port),
     };
@@ -52,7 +53,8 @@ pub(super) const MAX_ROUNDS: u32 = PORT_TRIES / TRIES_PER_ROUND;
 /// From this round on, ports are scarce.
 const SCARCE_ROUND: u32 = MAX_ROUNDS / 2;
 
-/// The allocated port, or 0 if none was free. `None` if parsing or a map lookup fails.
+/// Tries a few ports, and reserves a free one by inserting the flow's reply entry. Returns that port, or 0 if none was
+/// free. `None` if parsing or a map lookup fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u16> {
     let ctx = packet.context();
@@ -78,11 +80,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
     let backend = BACKENDS.get(chosen.slot.backend())?;
     let (source, range) = source::<F>(vip, ports, chosen)?;
     let first_try = Verdict::former_port_or(word, ports.source);
-    let server = Ports { source: backend.port, destination: first_try, protocol: ports.protocol };
+    let reply_ports =
+        Ports { source: backend.port, destination: first_try, protocol: ports.protocol };
     let is_scarce = u32::from(Verdict::turn(word)) >= SCARCE_ROUND;
 
-    let address = F::bytes(&backend.address);
-    Some(reserve_port::<F>(ctx, address, source, server, range, &reply_entry, is_scarce))
+    let server = F::bytes(&backend.address);
+    Some(reserve_port::<F>(ctx, server, source, reply_ports, range, &reply_entry, is_scarce))
 }
 
 /// Reserves a port by inserting `reply_entry`; returns 0 if none was free. `ports` holds the server's port

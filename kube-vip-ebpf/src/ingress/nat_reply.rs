@@ -23,7 +23,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
 }
 
-/// `None` if the packet is not a NAT reply.
+/// Translates a backend's reply and sends it to the client, or drops one that cannot be translated yet. `None` if the
+/// packet is not a NAT reply.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();

@@ -28,6 +28,11 @@ const TARGET_LINK_LAYER: [u8; 2] = [2, 1];
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 
+/// Bytes of a solicitation or advertisement before its options.
+const FIXED_LENGTH: u16 = 24;
+/// The hop limit that proves that a message has passed no router (RFC 4861 §7.1.1).
+const HOP_LIMIT: u8 = 255;
+
 const UNSPECIFIED: [u8; 16] = [0; 16];
 /// `ff02::1`, and its Ethernet address (RFC 2464 §7).
 const ALL_NODES: [u8; 16] = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
@@ -46,6 +51,8 @@ pub(super) fn is_solicitation_or_advertisement(cursor: &Cursor<'_>) -> bool {
     })
 }
 
+/// Drops another host's illegitimate claim to a VIP. Turns a solicitation for a VIP into its advertisement if this host
+/// owns the VIP, and otherwise drops it.
 #[inline(always)]
 fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let ctx = packet.context();
@@ -58,20 +65,21 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     };
 
     let kind = head[0][0];
+    // Called for every message, because it also updates the agent liveness state that other paths read.
     let accepts_all = abandoned::accepts_all_claims();
     // The link-layer address that the neighbours' caches would take.
-    let claimed = match cursor.peek::<[u8; 8]>() {
+    let claimed_mac = match cursor.peek::<[u8; 8]>() {
         Some([a, b, mac @ ..]) if kind == ADVERTISEMENT && [a, b] == TARGET_LINK_LAYER => mac,
         Some([a, b, mac @ ..]) if kind == SOLICITATION && [a, b] == SOURCE_LINK_LAYER => mac,
         _ => ethernet.src_addr,
     };
 
-    let named = if kind == ADVERTISEMENT { Halves::of(target) } else { V6::source(ip) };
-    if let Some(vip) = virtual_ip(named) {
-        if accepts_all || is_legitimate(vip, claimed) {
+    let claimed_address = if kind == ADVERTISEMENT { Halves::of(target) } else { V6::source(ip) };
+    if let Some(vip) = virtual_ip(claimed_address) {
+        if accepts_all || is_legitimate(vip, claimed_mac) {
             return Action::Next;
         }
-        event::conflict(ctx, ND_CONFLICT, V6::address(named), claimed);
+        event::conflict(ctx, ND_CONFLICT, V6::address(claimed_address), claimed_mac);
         return Action::Drop;
     }
 
@@ -85,12 +93,12 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         return Action::Next;
     }
 
-    let own = maps::vip_mac(&V6::address(Halves::of(target)), ctx.ifindex());
+    let own_mac = maps::vip_mac(&V6::address(Halves::of(target)), ctx.ifindex());
     let owned = ownership::owned(vip);
     let requester = requester(packet.reborrow());
-    let answered = match own {
-        Some(own) if owned && requester != INVALID => {
-            advertise(packet.reborrow(), PackedMac::new(own), requester)
+    let answered = match own_mac {
+        Some(own_mac) if owned && requester != INVALID => {
+            advertise(packet.reborrow(), PackedMac::new(own_mac), requester)
         }
         _ => None,
     };
@@ -123,6 +131,8 @@ fn requester(mut packet: Packet<'_, impl Hook>) -> PackedMac {
     valid_requester(&mut cursor).unwrap_or(INVALID)
 }
 
+/// Validates a solicitation, and returns the MAC address for the reply: that of its link-layer option, or else the
+/// frame's source, or all nodes for duplicate address detection.
 #[inline(always)]
 fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
     let sender = cursor.take::<EthHdr>()?.src_addr;
@@ -131,7 +141,8 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
     let target = Halves::of(cursor.take::<[u8; 16]>()?);
 
     let length = u16::from_be_bytes(ip.payload_len);
-    if ip.hop_limit != 255 || head[0][1] != 0 || length < 24 || length % 8 != 0 {
+    // `head[0][1]` is the ICMP code.
+    if ip.hop_limit != HOP_LIMIT || head[0][1] != 0 || length < FIXED_LENGTH || length % 8 != 0 {
         return None;
     }
 
@@ -144,10 +155,12 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
         .add(t2)
         .add(t3);
 
+    // Options are read in units of eight bytes. All count for the checksum, but only an option's first has its kind and
+    // length.
     let mut link_layer = None;
     let mut remaining_units = 0;
     for unit in 0..MAX_OPTION_UNITS {
-        if 24 + unit as u16 * 8 >= length {
+        if FIXED_LENGTH + unit as u16 * 8 >= length {
             break;
         }
 
@@ -161,12 +174,14 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
 
         let [kind, units] = ((option.to_be() >> 48) as u16).to_be_bytes();
         if [kind, units] == SOURCE_LINK_LAYER {
+            // The MAC address follows those two bytes.
             link_layer = Some(PackedMac(option.to_be() << 16 >> 16));
         }
+        // An option of length 0 is invalid.
         remaining_units = units.checked_sub(1)?;
     }
 
-    let too_long = usize::from(length) > 24 + MAX_OPTION_UNITS * 8;
+    let too_long = usize::from(length) > FIXED_LENGTH as usize + MAX_OPTION_UNITS * 8;
     if too_long || remaining_units != 0 || sum.checksum() != 0 {
         return None;
     }
@@ -209,7 +224,7 @@ impl PackedMac {
 #[inline(never)]
 fn advertise(
     mut packet: Packet<'_, impl Hook>,
-    own: PackedMac,
+    own_mac: PackedMac,
     requester: PackedMac,
 ) -> Option<()> {
     /// Length of an advertisement with one option.
@@ -221,9 +236,9 @@ fn advertise(
     let _head = cursor.take::<[Word; 2]>()?;
     let target = Halves::of(cursor.take::<[u8; 16]>()?);
 
-    let unspecified = source == Halves::of(&UNSPECIFIED);
-    let destination = if unspecified { Halves::of(&ALL_NODES) } else { source };
-    let flags = if unspecified { OVERRIDE } else { SOLICITED | OVERRIDE };
+    let is_unspecified = source == Halves::of(&UNSPECIFIED);
+    let destination = if is_unspecified { Halves::of(&ALL_NODES) } else { source };
+    let flags = if is_unspecified { OVERRIDE } else { SOLICITED | OVERRIDE };
 
     packet.resize_for_reply(0, (size_of::<EthHdr>() + size_of::<Ipv6Hdr>() + LENGTH) as u64)?;
     let mut cursor = Cursor::new(&mut packet);
@@ -232,18 +247,18 @@ fn advertise(
     let message = cursor.take::<[Word; LENGTH / 4]>()?;
 
     ethernet.dst_addr = requester.bytes();
-    ethernet.src_addr = own.bytes();
+    ethernet.src_addr = own_mac.bytes();
     V6::write(ip, target, destination, protocol::ICMPV6, LENGTH as u16);
-    ip.hop_limit = 255;
+    ip.hop_limit = HOP_LIMIT;
 
     let [t0, t1, t2, t3] = target.numbers();
     let [kind, units] = TARGET_LINK_LAYER;
-    let [a, b, c, d, e, f] = own.bytes();
-    let head = [flags, 0, 0, 0];
+    let [a, b, c, d, e, f] = own_mac.bytes();
+    let flags_word = [flags, 0, 0, 0];
     let option = [[kind, units, a, b], [c, d, e, f]];
     let sum = V6::pseudo(target, destination, protocol::ICMPV6, LENGTH as u16)
         .add(u32::from_ne_bytes([ADVERTISEMENT, 0, 0, 0]))
-        .add(u32::from_ne_bytes(head))
+        .add(u32::from_ne_bytes(flags_word))
         .add(t0)
         .add(t1)
         .add(t2)
@@ -253,6 +268,6 @@ fn advertise(
 
     let [c0, c1] = sum.checksum().to_ne_bytes();
     let [t0, t1, t2, t3] = [t0, t1, t2, t3].map(u32::to_ne_bytes);
-    *message = [[ADVERTISEMENT, 0, c0, c1], head, t0, t1, t2, t3, option[0], option[1]];
+    *message = [[ADVERTISEMENT, 0, c0, c1], flags_word, t0, t1, t2, t3, option[0], option[1]];
     Some(())
 }

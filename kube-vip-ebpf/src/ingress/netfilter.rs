@@ -25,7 +25,8 @@ pub(super) fn is_in_use() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & USES_NETFILTER != 0)
 }
 
-/// Records and passes the first packet of a flow, unless its frontend takes the fast path. `None` drops it.
+/// Labels, records and passes the first packet of a flow. If its frontend does not use netfilter, the usual stage
+/// continues. `None` drops the packet.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -52,7 +53,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     Some(Verdict::done(Action::Pass))
 }
 
-/// Replies come from the frontend, so both directions have the same record, and no other flow has their tuple.
+/// Records a new flow that the programs do not rewrite, and counts its handshake. `None` if an insert fails. Replies
+/// come from the frontend, so both directions have the same record, and no other flow has their tuple.
 #[inline(always)]
 pub(super) fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
@@ -72,6 +74,7 @@ pub(super) fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> O
     let _ = F::replies().remove(reply);
 
     match maps::in_place(F::half(), reply) {
+        // A half-open record for the same backend means that the client has repeated its first packet.
         Some(earlier) if F::parts(earlier).2 == id => {
             handshake::count(id, handshake::of_repeated_syn(earlier.marks()));
         }

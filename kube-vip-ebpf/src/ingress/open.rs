@@ -15,7 +15,8 @@ use crate::packet::Packet;
 
 stage!(run[open4, open6, tc_open4, tc_open6] = chosen(handle));
 
-/// `None` if the headers cannot be parsed.
+/// Selects the local backend of a new flow, and checks the source ranges and the rate limit. The verdict records the
+/// flow, refuses it, or passes it on. `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -25,11 +26,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     let has_visited = transport.is_udp() && chosen.is_second_chance();
     // A datagram that returns from a visit to an empty slot was not sent here for a local backend.
     if chosen.from_agent() && slot.node() != THIS_NODE && (slot.is_some() || !has_visited) {
+        // The peer has sent the flow here although this host's slot is not local, so choose among the local backends.
         slot = local::<F>(ip, transport.ports);
 
         // SCTP is not translated.
-        let stays = transport.is_sctp() || (has_visited && slot.is_some());
-        if !stays && needs_nat::<F>(ip, chosen.slot) {
+        let stays_local = transport.is_sctp() || (has_visited && slot.is_some());
+        if !stays_local && needs_nat::<F>(ip, chosen.slot) {
             // The peer forwarded this packet to the VIP's owner for NAT.
             return Some(Verdict::nat(chosen));
         }

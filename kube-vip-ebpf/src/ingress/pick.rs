@@ -18,6 +18,7 @@ pub(crate) fn slot(frontend: Frontend, hash: FlowHash) -> Slot {
 /// Like [`slot`], without a call; `None` if there is no table.
 #[inline(always)]
 pub(super) fn inlined(frontend: &Frontend, hash: FlowHash) -> Option<Slot> {
+    // The slots begin at line 1, after the table's header.
     if frontend.slots == DEFAULT_TABLE_SLOTS {
         let index = hash.slot(DEFAULT_TABLE_SLOTS);
         let table = expected!(TABLES.get(frontend.id));
@@ -77,6 +78,7 @@ extern "C" fn table_slot(id: u32, slots: u32, hash: u64) -> u32 {
     }
 }
 
+/// The packed slot of one of the table's local backends, selected by `hash`; 0 if there is none.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
@@ -105,22 +107,24 @@ extern "C" fn table_changed(id: u32, slots: u32) -> u32 {
     }
 }
 
+/// The [`History`] of the slot for `hash`, packed with its first node in the lowest 16 bits.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_history(id: u32, slots: u32, hash: u64) -> u64 {
     let table = Table { id, slots };
     let index = FlowHash::new(hash).slot(slots);
-    let word = match table.pooled() {
+    let packed_past = match table.pooled() {
         Some(pooled) => {
             entry(pooled, index).map_or(0, |entry| u32::from_ne_bytes(entry.past.nodes))
         }
         None => match table.line(0).map_or(0, |first| line::header(first).histories) {
+            // No slot of this table has a history.
             0 => 0,
             start => table.word(start, index),
         },
     };
 
-    let History([a, b, c, d]) = Past { nodes: word.to_ne_bytes() }.into();
+    let History([a, b, c, d]) = Past { nodes: packed_past.to_ne_bytes() }.into();
     u64::from(a) | u64::from(b) << 16 | u64::from(c) << 32 | u64::from(d) << 48
 }
 

@@ -32,6 +32,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::done(Action::Next)).pack()
 }
 
+/// Turns a peer's probe into its answer. `None` if the packet is not a valid request from a peer.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -41,20 +42,20 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ip = cursor.take::<F::Header>()?;
 
     // Agents send no options and no extension headers.
-    let number = F::bare(ip)?;
-    let is_tcp = number == protocol::TCP;
+    let ip_protocol = F::bare(ip)?;
+    let is_tcp = ip_protocol == protocol::TCP;
 
     // TCP has its ports in the same place.
     let mut udp = *cursor.take::<UdpHdr>()?;
     if is_tcp {
         cursor.skip(size_of::<TcpHdr>() - size_of::<UdpHdr>());
-    } else if number != protocol::UDP {
+    } else if ip_protocol != protocol::UDP {
         return None;
     }
 
     let request = Message::read(*cursor.take::<[Word; WORDS]>()?)?;
-    let own = F::destination(ip);
-    let claimed = F::length(ip);
+    let own_address = F::destination(ip);
+    let claimed_length = F::length(ip);
     let settings = SETTINGS.get(0)?;
     let clock = CLOCK.get(0)?;
 
@@ -62,6 +63,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         if request.kind != Kind::Question || request.digest != settings.digest {
             return None;
         }
+        // In a TCP probe, `age` holds the UDP port for the answer, or `SEND_SYN_ACK`.
         udp.src = (request.age as u16).to_be_bytes();
     }
 
@@ -80,6 +82,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return Some(Verdict::done(syn_ack::send_astray::<F>(packet).unwrap_or(Action::Drop)));
     }
 
+    // A path probe's answer takes the peer's next hop. Any other goes back the way that the request came.
     let hop = match request.kind {
         Kind::PathProbe => Some(NODES.get(peer).map(F::hop).filter(|hop| hop.ifindex != 0)?),
         _ => None,
@@ -97,8 +100,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     // Requests may be padded to test the path MTU; replies are not.
     let length = (size_of::<UdpHdr>() + WORDS * 4) as u16;
-    let frame = size_of::<EthHdr>() + size_of::<F::Header>() + usize::from(length);
-    if packet.resize_for_reply(claimed, frame.max(MIN_FRAME) as u64).is_none() {
+    let frame_length = size_of::<EthHdr>() + size_of::<F::Header>() + usize::from(length);
+    if packet.resize_for_reply(claimed_length, frame_length.max(MIN_FRAME) as u64).is_none() {
         // The packet was shorter than its IP length, and may already have been trimmed.
         count::reason(Reason::Malformed);
         return Some(Verdict::done(Action::Drop));
@@ -110,14 +113,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let head = cursor.take::<[Word; 2]>()?;
     let body = cursor.take::<[Word; WORDS]>()?;
 
-    F::write(ip, own, requester, protocol::UDP, length);
+    F::write(ip, own_address, requester, protocol::UDP, length);
     *body = answer.words();
     let [s0, s1] = udp.dst;
     let [d0, d1] = udp.src;
     let [l0, l1] = length.to_be_bytes();
     *head = [[s0, s1, d0, d1], [l0, l1, 0, 0]];
 
-    let pseudo = F::pseudo(own, requester, protocol::UDP, length);
+    let pseudo = F::pseudo(own_address, requester, protocol::UDP, length);
     let sum = head.iter().fold(pseudo, add_word);
     let sum = body.iter().fold(sum, add_word);
     let [c0, c1] = checksum::udp(sum.checksum()).to_ne_bytes();

@@ -69,29 +69,36 @@ fn may_send_error() -> bool {
         || maps::admits(&bucket, INTERVAL)
 }
 
+/// Rejects the packet as the packed [`Refusal`] says, and counts its reason.
 #[inline(always)]
 fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action {
+    // The layout of `Refusal::pack`.
+    const KIND_MASK: u64 = 0xff;
+    const REASON_SHIFT: u32 = 8;
+    const REASON_MASK: u32 = 0xff_ffff;
+    const MTU_SHIFT: u32 = 32;
+
     let ctx = packet.context();
     let ethernet = Cursor::new(packet).peek::<EthHdr>();
     if ethernet.is_none_or(|ethernet| is_for_other_host(ctx, &ethernet)) {
         return flooded();
     }
 
-    let answer = match refusal & 0xff {
+    let answer = match refusal & KIND_MASK {
         RESET => reset::answer::<F>(packet.reborrow()),
         UNREACHABLE if !may_send_error() => {
             count::reason(Reason::ErrorLimited);
             return Action::Drop;
         }
         UNREACHABLE => unreachable::answer::<F>(packet.reborrow(), 0),
-        TOO_BIG => unreachable::answer::<F>(packet.reborrow(), (refusal >> 32) as u16),
+        TOO_BIG => unreachable::answer::<F>(packet.reborrow(), (refusal >> MTU_SHIFT) as u16),
         DROPPED => Some(Action::Drop),
         _ => closed::answer::<F>(packet.reborrow()),
     };
 
     match answer {
         Some(action) => {
-            count::numbered((refusal >> 8) as u32 & 0xff_ffff);
+            count::numbered((refusal >> REASON_SHIFT) as u32 & REASON_MASK);
             action
         }
         None => {

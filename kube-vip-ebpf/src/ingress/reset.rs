@@ -16,7 +16,7 @@ const ACK: u8 = 0x10;
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
 const MIN_FRAME: usize = 60;
 
-/// `None` if the segment must not or cannot be answered.
+/// Turns the segment into its RST. `None` if the segment must not or cannot be answered.
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Action> {
     let ctx = packet.context();
@@ -31,24 +31,26 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let tcp = *cursor.take::<TcpHdr>()?;
     let client = F::source(ip);
     let vip = F::destination(ip);
-    let claimed = F::length(ip);
+    let claimed_length = F::length(ip);
     // An RST is never answered, else two hosts could reset each other for ever.
     if tcp.rst() != 0 || !is_unicast(ethernet) || !F::is_answerable(client) {
         return None;
     }
 
+    // The RST takes its sequence number from the segment's ACK. Without one, it acknowledges the segment instead.
     let (sequence, acknowledgement, flags) = if tcp.ack() != 0 {
         (tcp.ack_seq, [0; 4], RST)
     } else {
         let headers = headers as u32 + u32::from(tcp.doff()) * 4;
-        let payload = claimed.wrapping_sub(headers);
+        let payload_length = claimed_length.wrapping_sub(headers);
         let control_bits = u32::from(tcp.syn()) + u32::from(tcp.fin());
-        let next = u32::from_be_bytes(tcp.seq).wrapping_add(payload).wrapping_add(control_bits);
+        let next =
+            u32::from_be_bytes(tcp.seq).wrapping_add(payload_length).wrapping_add(control_bits);
         ([0; 4], next.to_be_bytes(), RST | ACK)
     };
 
     let length = size_of::<EthHdr>() + size_of::<F::Header>() + size_of::<TcpHdr>();
-    packet.resize_for_reply(claimed, length.max(MIN_FRAME) as u64)?;
+    packet.resize_for_reply(claimed_length, length.max(MIN_FRAME) as u64)?;
     let mut cursor = Cursor::new(&mut packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;

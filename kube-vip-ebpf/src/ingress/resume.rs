@@ -14,7 +14,8 @@ stage!(run[resume4, resume6, tc_resume4, tc_resume6] = chosen(handle));
 /// Seconds after which a client that still sends without an answer has a one-way session.
 const ONE_WAY_SECONDS: u32 = 2;
 
-/// `None` if the headers cannot be parsed.
+/// Delivers a datagram whose session is on this host. Otherwise it goes to NAT, starts a flow, or is forwarded. `None`
+/// if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -42,6 +43,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     if !chosen.from_agent()
         && F::translation(&flow).is_some_and(|entry| !nat::is_over::<F>(entry, &transport))
     {
+        // This verdict leads to the NAT stage.
         return Some(Verdict::stray(chosen));
     }
 
@@ -54,7 +56,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     Some(forward::handle::<F>(ctx, ethernet, ip, chosen, false))
 }
 
-/// The session's backend. Confirms or refreshes its record.
+/// The backend of the datagram's session; `None` if there is no session, or it has timed out or lost its backend.
+/// Refreshes an established record, and confirms a half-open one that was answered or has lasted.
 #[inline(always)]
 fn local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
     let established = record::flow::<F>(flow);

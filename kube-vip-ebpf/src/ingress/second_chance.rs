@@ -37,7 +37,8 @@ pub(super) const NO_RANK: u32 = u32::MAX;
 /// routes it lowers the position by one, which still allows no second return.
 pub(super) const RETURNED: u8 = mark::LAST - 1;
 
-/// `None` if the headers cannot be parsed.
+/// Tries another host for a packet of an unknown connection, then its sender, and otherwise refuses it. `None` if the
+/// headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -65,7 +66,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     }))
 }
 
-/// Either host may have missed a table, so the sender may have the connection or know its host.
+/// Sends a segment back to the peer that has forwarded it, if it has had at most one second chance. Either host may
+/// have missed a table, so the sender may have the connection or know its host.
 #[inline(always)]
 fn return_to_sender<F: Family>(
     ctx: impl Hook,
@@ -99,7 +101,8 @@ fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
         || maps::is_cut_off()
 }
 
-/// Forwards to the next candidate host; `None` if there is none.
+/// Forwards to the next candidate host: the one that has reported the connection, or else the next of the slot's
+/// current and previous hosts. `None` if there is none. `begins` says that the packet may start a flow.
 #[inline(always)]
 fn forward_to_next<F: Family>(
     ctx: impl Hook,
@@ -123,11 +126,12 @@ fn forward_to_next<F: Family>(
     }
 
     // Compare by rank, because one peer may have two `NODES` entries with different paths.
-    let sender = match maps::peer(ethernet.src_addr) {
+    let sender_rank = match maps::peer(ethernet.src_addr) {
         Some(sender) => NODES.get(sender)?.rank,
         None => NO_RANK,
     };
-    let candidate_rank = |node: u16| reachable_rank::<F>(ip, node).filter(|rank| *rank != sender);
+    let candidate_rank =
+        |node: u16| reachable_rank::<F>(ip, node).filter(|rank| *rank != sender_rank);
 
     // A packet directly from a client starts at the initial position.
     let position = chosen.position.unwrap_or(mark::entry(F::ttl(ip)));
@@ -141,28 +145,30 @@ fn forward_to_next<F: Family>(
             let frontend = maps::frontend(F::frontend_key(F::destination(ip), ports))?;
             let hash = balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
             let history = if begins { History::default() } else { pick::history(frontend, hash) };
-            let here = NODES.get(THIS_NODE.into())?.rank;
+            let own_rank = NODES.get(THIS_NODE.into())?.rank;
             // Ignore the affinity override: the client may have opened connections on its hashed slot.
-            let own = pick::node(frontend, hash);
+            let slot_node = pick::node(frontend, hash);
 
             // The tables differ, so the sender may still have a backend. Return the packet to it once.
             let to_sender = || {
-                let is_there = begins && position == 0 && hop::<F>(ip, own).is_some();
-                is_there.then_some((own, mark::LAST))
+                let is_reachable = begins && position == 0 && hop::<F>(ip, slot_node).is_some();
+                is_reachable.then_some((slot_node, mark::LAST))
             };
-            let next = history.next(position, here, own, candidate_rank).or_else(to_sender)?;
+            let next =
+                history.next(position, own_rank, slot_node, candidate_rank).or_else(to_sender)?;
             count::reason(Reason::SecondChance);
             next
         }
     };
 
     let may_be_routed = chosen.from_agent() && is_owner::<F>(ip);
-    let position = skip_position(position.into(), sender, node.into(), may_be_routed.into());
+    let position = skip_position(position.into(), sender_rank, node.into(), may_be_routed.into());
     send::<F>(ctx, ethernet, ip, node, position as u8)
 }
 
+/// Returns `position`, plus one if the step from this host to `node` skips the sender of a packet that `may_be_routed`.
 /// Hosts that do not know the VIP route a packet back to its owner, which lowers the position. The owner makes up for
-/// that whenever it skips the sender, or it would alternate between two such hosts forever.
+/// that, or it would alternate between two such hosts forever.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn skip_position(position: u32, sender_rank: u32, node: u32, may_be_routed: u32) -> u32 {
@@ -170,6 +176,7 @@ extern "C" fn skip_position(position: u32, sender_rank: u32, node: u32, may_be_r
         return position;
     };
 
+    // Ranks form a cycle, so compare the distances from this host.
     let skips_sender = sender_rank.wrapping_sub(here.rank) < next.rank.wrapping_sub(here.rank);
     position + u32::from(may_be_routed != 0 && skips_sender)
 }

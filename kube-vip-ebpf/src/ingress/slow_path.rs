@@ -20,6 +20,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     verdict.pack() | fragment_flag
 }
 
+/// Names the stage for a later fragment, an ICMP error or a packet with ports. For a first fragment, it also saves the
+/// key and sets `fragment_flag`.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, fragment_flag: &mut u64) -> Verdict {
     let ctx = packet.context();

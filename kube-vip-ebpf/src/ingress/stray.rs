@@ -12,7 +12,8 @@ use crate::{budget, count, maps, record};
 
 stage!(run[stray4, stray6, tc_stray4, tc_stray6] = chosen(handle));
 
-/// `None` if the headers cannot be parsed.
+/// Delivers a segment of a half-open connection, which its last ACK promotes. Any other packet is unknown. `None` if
+/// the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -70,13 +71,13 @@ fn admit<F: Family>(
     let (client, _, ports) = F::tuple_parts(flow);
     let reply = record::reply_tuple::<F>(client, ports, endpoint);
     let origin = maps::in_place(F::half(), &reply);
-    let answer = origin.map_or(0, F::Endpoint::answer);
+    let expected_ack = origin.map_or(0, F::Endpoint::answer);
 
     // During an upgrade, the expected number may still be only in the old maps.
-    let is_uncopied = answer == 0 && maps::takes_over();
+    let is_uncopied = expected_ack == 0 && maps::takes_over();
     let is_bare_reset = transport.signs.rst && !transport.signs.ack;
     let is_confirmed =
-        transport.acknowledges != 0 && (transport.acknowledges == answer || is_uncopied);
+        transport.acknowledges != 0 && (transport.acknowledges == expected_ack || is_uncopied);
 
     if is_confirmed {
         if !budget::spend_confirmed(F::FLOW_GROUP) {

@@ -22,40 +22,41 @@ const ACKNOWLEDGED: u32 = 1 + WORDS as u32 * 4;
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
 const MIN_FRAME: usize = 60;
 
-/// The SYN-ACK has the SYN's sequence number, so that the peer can acknowledge it.
+/// Turns the SYN into a SYN-ACK that leaves this host but does not reach the peer. The SYN-ACK has the SYN's sequence
+/// number, so that the peer can acknowledge it.
 #[inline(always)]
 pub(super) fn send_astray<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let _ethernet = cursor.take::<EthHdr>()?;
-    let claimed = F::length(cursor.take::<F::Header>()?);
+    let claimed_length = F::length(cursor.take::<F::Header>()?);
 
-    let frame = size_of::<EthHdr>() + size_of::<F::Header>() + size_of::<TcpHdr>();
-    packet.resize_for_reply(claimed, frame.max(MIN_FRAME) as u64)?;
+    let frame_length = size_of::<EthHdr>() + size_of::<F::Header>() + size_of::<TcpHdr>();
+    packet.resize_for_reply(claimed_length, frame_length.max(MIN_FRAME) as u64)?;
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let segment = cursor.take::<[Word; 5]>()?;
 
     // The last router ends its TTL. On a link, a switch returns no frame to its port (IEEE 802.1Q §8.6.1).
-    let routers = DEFAULT_TTL.saturating_sub(F::ttl(ip));
-    if routers > 0 {
+    let router_count = DEFAULT_TTL.saturating_sub(F::ttl(ip));
+    if router_count > 0 {
         turn(ethernet);
     } else {
         ethernet.src_addr = ethernet.dst_addr;
     }
 
-    let own = F::destination(ip);
+    let own_address = F::destination(ip);
     let peer = F::source(ip);
     let length = size_of::<TcpHdr>() as u16;
-    F::write(ip, own, peer, protocol::TCP, length);
-    F::set_ttl(ctx, ip, routers.max(1));
+    F::write(ip, own_address, peer, protocol::TCP, length);
+    F::set_ttl(ctx, ip, router_count.max(1));
 
     let [[s0, s1, d0, d1], sequence, ..] = *segment;
     let acknowledgement = u32::from_be_bytes(sequence).wrapping_add(ACKNOWLEDGED);
     *segment = [[d0, d1, s0, s1], sequence, acknowledgement.to_be_bytes(), SYN_ACK, [0; 4]];
 
-    let mut sum = F::pseudo(own, peer, protocol::TCP, length);
+    let mut sum = F::pseudo(own_address, peer, protocol::TCP, length);
     for word in *segment {
         sum = sum.add(u32::from_ne_bytes(word));
     }

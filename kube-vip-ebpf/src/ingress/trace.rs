@@ -30,7 +30,7 @@ pub(super) fn verdict(packet: &mut Packet<'_, impl Hook>, action: Action) {
 
 global!(fn run[trace, tc_trace](packet, action) { write(packet, action).is_some().into() });
 
-/// The addresses are those after rewriting, and the action is an `xdp_action`.
+/// Logs one verdict. The addresses are those after rewriting, and the action is an `xdp_action`.
 #[inline(always)]
 fn write(packet: &mut Packet<'_, impl Hook>, action: u64) -> Option<()> {
     // Kernels before 6.8 verify global functions even if they are never called.

@@ -58,6 +58,7 @@ pub(super) fn headers<'a, F: Family>(
     Some((ethernet, ip, transport))
 }
 
+/// Parses the transport header at the cursor; `None` if it is truncated. Any protocol but TCP and SCTP is read as UDP.
 #[inline(always)]
 pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transport<'a>> {
     if protocol == protocol::TCP {
@@ -130,11 +131,13 @@ impl<'a> Transport<'a> {
         ports: Ports,
         header: &'a mut plain::Transport,
     ) -> Self {
-        let ([source, destination, _, udp, _, _, _, _, tcp, _], _) = header.as_chunks_mut() else {
+        let ([source, destination, _, udp_check, _, _, _, _, tcp_check, _], _) =
+            header.as_chunks_mut()
+        else {
             unreachable!("the header has 20 bytes")
         };
 
-        let check = if ports.protocol == protocol::UDP { udp } else { tcp };
+        let check = if ports.protocol == protocol::UDP { udp_check } else { tcp_check };
         let may_be_partial = ctx.may_be_partial(*check, pseudo_header);
         let signs = TcpFlags::default();
 

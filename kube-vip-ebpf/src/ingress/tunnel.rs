@@ -30,7 +30,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or_else(|| forward::dropped(ctx, Reason::TunnelFailed, [0; 6])).pack()
 }
 
-/// `None` if parsing fails or there is no headroom for the outer header.
+/// Marks the packet, adds an outer header and sends it to the target's node. `None` if parsing fails or there is no
+/// headroom for the outer header.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,

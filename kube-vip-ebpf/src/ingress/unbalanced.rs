@@ -23,6 +23,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).pack()
 }
 
+/// Decides on a packet without a frontend. At a host address it may be a probe or a direct connection. At a VIP, echo
+/// requests are answered, and the rest reaches the kernel only if this host holds the address.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     let ctx = packet.context();
@@ -67,6 +69,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         return Verdict::done(Action::Drop);
     }
 
+    // The address is neither a VIP nor a Service address.
     if vip.flags & (VIRTUAL | GUARDED) == 0 {
         if is_direct {
             return Verdict::DIRECT;
@@ -80,6 +83,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     }
 
     if vip.flags & HELD == 0 {
+        // A retry may succeed in a moment, whereas a reset would be final.
         if may_return(vip) || (opens && has_moved(vip)) {
             count::reason(Reason::Unsettled);
             return Verdict::done(Action::Drop);

@@ -17,7 +17,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     handle::<F>(packet, chosen).unwrap_or(Verdict::unknown(chosen)).pack()
 }
 
-/// `None` if no copy is in progress, the flow is new, or the connection may be on another host.
+/// Records the connection as established with its slot's backend, and delivers the segment. `None` if no copy is in
+/// progress, the flow is new, or the connection may be on another host.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();

@@ -27,7 +27,8 @@ const HEADER: usize = 2;
 /// fits. Packets with longer headers are not answered.
 const MAX_QUOTED_WORDS: usize = 34;
 
-/// A non-zero `mtu` selects "packet too big". `None` if the packet must not or cannot be answered.
+/// Turns the packet into an ICMP error that quotes it. A non-zero `mtu` selects "packet too big". `None` if the packet
+/// must not or cannot be answered.
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> Option<Action> {
     let ctx = packet.context();
@@ -35,22 +36,23 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     let ethernet = *cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
-    let quoted = (cursor.offset(ctx) - size_of::<EthHdr>()) / 4 + 2;
+    // The quotation has the IP headers and two more words.
+    let quoted_words = (cursor.offset(ctx) - size_of::<EthHdr>()) / 4 + 2;
     let client = F::source(ip);
     let vip = F::destination(ip);
-    let claimed = F::length(ip);
+    let claimed_length = F::length(ip);
 
     // A forwarded frame does not reveal the next hop to the client.
     let from_agent = agent::position::<F>(&ethernet, ip).is_some();
     if !is_unicast(&ethernet)
         || !F::is_answerable(client)
         || from_agent
-        || quoted > MAX_QUOTED_WORDS
+        || quoted_words > MAX_QUOTED_WORDS
     {
         return None;
     }
 
-    let kind = match (F::ICMP, protocol) {
+    let type_and_code = match (F::ICMP, protocol) {
         (protocol::ICMP, _) if mtu != 0 => TOO_BIG_V4,
         _ if mtu != 0 => TOO_BIG_V6,
         (protocol::ICMP, protocol::UDP) => PORT_V4,
@@ -61,7 +63,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
 
     // The old IP header stays where it is and becomes the quotation.
     let room = size_of::<F::Header>() + HEADER * 4;
-    packet.resize_for_reply(claimed, (size_of::<EthHdr>() + quoted * 4) as u64)?;
+    packet.resize_for_reply(claimed_length, (size_of::<EthHdr>() + quoted_words * 4) as u64)?;
     packet.adjust_head(Headroom::Bytes(room as i32))?;
 
     let mut cursor = Cursor::new(&mut packet);
@@ -74,7 +76,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
         src_addr: ethernet.dst_addr,
         ether_type: ethernet.ether_type,
     };
-    let length = ((HEADER + quoted) * 4) as u16;
+    let length = ((HEADER + quoted_words) * 4) as u16;
     F::write(ip, vip, client, F::ICMP, length);
 
     // ICMPv6 covers the pseudo-header (RFC 4443 §2.3), ICMP does not.
@@ -84,9 +86,11 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
         Default::default()
     };
     let [m0, m1] = mtu.to_be_bytes();
-    sum = sum.add(u16::from_ne_bytes(kind).into()).add(u16::from_ne_bytes([m0, m1]).into());
+    sum =
+        sum.add(u16::from_ne_bytes(type_and_code).into()).add(u16::from_ne_bytes([m0, m1]).into());
+    // The verifier needs a constant bound.
     for index in 0..MAX_QUOTED_WORDS {
-        if index == quoted {
+        if index == quoted_words {
             break;
         }
         sum = sum.add(u32::from_ne_bytes(*cursor.take::<Word>()?));
@@ -94,6 +98,6 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
 
     let [c0, c1] = sum.checksum().to_ne_bytes();
     // The 16-bit MTU field of ICMP coincides with the low half of the 32-bit field of ICMPv6.
-    *icmp = [[kind[0], kind[1], c0, c1], [0, 0, m0, m1]];
+    *icmp = [[type_and_code[0], type_and_code[1], c0, c1], [0, 0, m0, m1]];
     Some(Action::Transmit)
 }

@@ -12,7 +12,7 @@ use crate::packet::Packet;
 
 stage!(run[unrecorded4, unrecorded6, tc_unrecorded4, tc_unrecorded6] = chosen(handle));
 
-/// `None` drops the packet.
+/// Passes a new flow for the service proxy without a record. `None` drops any other.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let (_, ip, transport) = transport::headers::<F>(packet)?;

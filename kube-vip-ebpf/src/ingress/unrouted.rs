@@ -54,6 +54,9 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     handle::<F>(packet, chosen, word & KIND == OPEN).map_or(word, Verdict::pack)
 }
 
+/// Steers a peer's packet whose client may lack a route. The backend's host returns it to the owner. The owner gives a
+/// returned flow to its service proxy or its own backend, or else sends it back at the last position. `None` leaves the
+/// verdict as it is.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -69,6 +72,7 @@ fn handle<F: Family>(
     }
 
     let sender = visit::sender(ethernet);
+    // With a local slot, this is the backend's host. Otherwise only a new flow that was returned matters.
     let position = if chosen.slot.node() == THIS_NODE {
         return_position::<F>(ip, ports, chosen, sender, is_new)?
     } else if !is_new || !is_returned(ethernet, chosen) {
@@ -104,6 +108,7 @@ fn return_position<F: Family>(
     }
 
     let position = chosen.position?;
+    // This host is not the first that the owner has tried.
     if position != 0 {
         // The owner does not know the connection either, and only it can reset the client.
         let needs_reset = !is_new && position == second_chance::RETURNED && lacks_route::<F>(ip);
@@ -124,6 +129,7 @@ fn return_position<F: Family>(
     }
 
     let [client_high, client_low] = numbers(&F::address(F::source(ip)).octets);
+    // Tell the agent, and `has_returned_flows`, that this frontend has such a client.
     core::hint::black_box(note_unrouted(high, low, rest, client_high, client_low));
     Some(RETURNED)
 }

@@ -80,6 +80,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     handle::<F>(packet, Chosen::unpack(word), needs_nat).map_or(word, Verdict::pack)
 }
 
+/// Sends a datagram on its next visit, or back from one. `None` if it stays on this host.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -99,8 +100,8 @@ fn handle<F: Family>(
     let mut step = if is_visit(position) {
         end_visit::<F>(ethernet, ip, transport.ports, position)
     } else {
-        let visited = if position == 0 { NO_RANK } else { rank(sender(ethernet)) };
-        next_visit::<F>(ip, transport.ports, chosen, visited, needs_nat)
+        let visited_rank = if position == 0 { NO_RANK } else { rank(sender(ethernet)) };
+        next_visit::<F>(ip, transport.ports, chosen, visited_rank, needs_nat)
     };
     if step.node == NO_NODE || is_for_other_host(ctx, ethernet) {
         return None;
@@ -132,34 +133,36 @@ fn end_visit<F: Family>(ethernet: &EthHdr, ip: &F::Header, ports: Ports, positio
     Step::to(sender, position - 1)
 }
 
-/// `visited` is the rank of the host that has returned the datagram.
+/// Selects the next host to visit: the session's reporter, then the slot's host, then its previous hosts.
+/// `visited_rank` is the rank of the host that has returned the datagram.
 #[inline(always)]
 fn next_visit<F: Family>(
     ip: &F::Header,
     ports: Ports,
     chosen: Chosen,
-    visited: u32,
+    visited_rank: u32,
     needs_nat: bool,
 ) -> Step {
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {
         return Step::STAY;
     };
     let hash = balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
-    let visit = if chosen.is_second_chance() { SECOND_VISIT } else { FIRST_VISIT };
+    let position = if chosen.is_second_chance() { SECOND_VISIT } else { FIRST_VISIT };
 
     // This is another host only while the sender's table differs.
-    let current = if chosen.from_agent() { maps::node_index(chosen.slot) as u16 } else { NO_NODE };
-    if can_visit::<F>(ip, current, NO_RANK) && !pick::local(frontend, hash).is_some() {
+    let slot_node =
+        if chosen.from_agent() { maps::node_index(chosen.slot) as u16 } else { NO_NODE };
+    if can_visit::<F>(ip, slot_node, NO_RANK) && !pick::local(frontend, hash).is_some() {
         // No flow can start here, so that host continues as if this one had returned the datagram.
-        return Step::to(current, visit - 1);
+        return Step::to(slot_node, position - 1);
     }
 
     let reporter = reporter::<F>(ip, ports);
-    if can_visit::<F>(ip, reporter, visited) {
-        return Step::to_reporter(reporter, visit);
+    if can_visit::<F>(ip, reporter, visited_rank) {
+        return Step::to_reporter(reporter, position);
     }
-    if can_visit::<F>(ip, current, visited) {
-        return Step::to(current, visit);
+    if can_visit::<F>(ip, slot_node, visited_rank) {
+        return Step::to(slot_node, position);
     }
 
     if !chosen.slot.has_history() || !searches_history(frontend, chosen, needs_nat) {
@@ -168,10 +171,10 @@ fn next_visit<F: Family>(
 
     let History([a, b, c, d]) = pick::history(frontend, hash);
     // Session affinity may have overridden the hashed slot.
-    let hashed = if needs_nat { NO_NODE } else { pick::node(frontend, hash) };
-    for node in [hashed, a, b, c, d] {
-        if can_visit::<F>(ip, node, visited) {
-            return Step::to(node, visit);
+    let hashed_node = if needs_nat { NO_NODE } else { pick::node(frontend, hash) };
+    for node in [hashed_node, a, b, c, d] {
+        if can_visit::<F>(ip, node, visited_rank) {
+            return Step::to(node, position);
         }
     }
     Step::STAY
@@ -247,9 +250,10 @@ fn reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
     stray.node as u16
 }
 
+/// Whether `node` is a reachable peer, other than the one with `visited_rank`.
 #[inline(always)]
-pub(super) fn can_visit<F: Family>(ip: &F::Header, node: u16, visited: u32) -> bool {
-    node > THIS_NODE && reachable_rank::<F>(ip, node).is_some_and(|rank| rank != visited)
+pub(super) fn can_visit<F: Family>(ip: &F::Header, node: u16, visited_rank: u32) -> bool {
+    node > THIS_NODE && reachable_rank::<F>(ip, node).is_some_and(|rank| rank != visited_rank)
 }
 
 #[inline(always)]

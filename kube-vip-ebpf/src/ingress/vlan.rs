@@ -41,6 +41,7 @@ pub fn pop(packet: &mut Packet<'_, impl Hook>) -> Tags {
     }
 }
 
+/// Removes one or two tags and returns them. `None` if the frame is truncated or unrelated.
 #[inline(always)]
 fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
     let mut cursor = Cursor::new(packet);

@@ -216,6 +216,7 @@ unsafe fn find_shared(table: Raw, key: Raw) -> Raw {
     unsafe { find(table, key) }
 }
 
+/// Inserts into the current map. With [`NO_EXIST`], the key must be absent from the previous map too.
 #[inline(never)]
 unsafe fn insert(table: Raw, key: Raw, value: Raw, flags: u64) -> i64 {
     // SAFETY: guaranteed by the caller.

@@ -368,7 +368,8 @@ pub fn node(slot: Slot) -> Option<&'static Node> {
     NODES.get(node_index(slot))
 }
 
-/// The node for a block in `EGRESS_TUNNELS`.
+/// The node for a block in `EGRESS_TUNNELS`, or in `FAR_TUNNELS` if its index does not fit there. `None` if the block's
+/// replies need no tunnel.
 #[inline(always)]
 pub fn egress_tunnel(vip: &Address, block: u8) -> Option<u16> {
     let (near, far) = (&raw const EGRESS_TUNNELS, &raw const FAR_TUNNELS);
@@ -551,12 +552,12 @@ pub fn admits(client: &Client, interval: u32) -> bool {
     if let Some(is_taken) = change(&RATES_REF, client, take) {
         return is_taken;
     }
-    let Some(first) = Allowance::default().take(now, interval) else {
+    let Some(first_allowance) = Allowance::default().take(now, interval) else {
         return false;
     };
     budget::spend(Group::Rates);
     // Fail open if the insert fails.
-    let _ = RATES_REF.insert(client, first, 0);
+    let _ = RATES_REF.insert(client, first_allowance, 0);
     true
 }
 
