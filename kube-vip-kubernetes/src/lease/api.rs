@@ -108,15 +108,20 @@ impl LeaseApi {
         let name = self.name.name.clone();
         let write = match request {
             Request::Look => None,
-            Request::Write { over, record } => Some((over.is_some(), self.object(over, &record))),
+            Request::Write { over, record } => {
+                let exists = over.is_some();
+                Some((exists, self.object(over, &record)))
+            }
         };
 
         async move {
             let params = PostParams::default();
             match write {
                 None => api.get_opt(&name).await,
-                Some((true, lease)) => api.replace(&name, &params, &lease).await.map(Some),
-                Some((false, lease)) => api.create(&params, &lease).await.map(Some),
+                Some((exists, lease)) if exists => {
+                    api.replace(&name, &params, &lease).await.map(Some)
+                }
+                Some((_, lease)) => api.create(&params, &lease).await.map(Some),
             }
         }
     }
@@ -124,19 +129,19 @@ impl LeaseApi {
     /// Classifies the result of a request. Conflicts are expected, and are not returned as errors.
     pub(super) fn ended(
         &mut self,
-        looked: bool,
+        is_read: bool,
         result: kube::Result<Option<Lease>>,
     ) -> (Answer, Option<kube::Error>) {
         match result {
             Ok(lease) => match self.see(lease) {
-                ObservedLease { lease: Some((version, _)) } if !looked => {
+                ObservedLease { lease: Some((version, _)) } if !is_read => {
                     (Answer::Written(version), None)
                 }
                 observed => (Answer::Is(observed), None),
             },
             // The Lease was changed, created or deleted concurrently. Reads cannot conflict.
             Err(kube::Error::Api(status))
-                if !looked && (status.code == 409 || status.code == 404 && self.was_there()) =>
+                if !is_read && (status.code == 409 || status.code == 404 && self.was_there()) =>
             {
                 (Answer::Conflict, None)
             }
@@ -149,6 +154,8 @@ impl LeaseApi {
         !self.recent.is_empty()
     }
 
+    /// The Lease to write, with `record` and the metadata of the version `over` that it replaces.
+    /// `over` is `None` for a new Lease.
     fn object(&self, over: Option<String>, record: &Record) -> Lease {
         let seen_metadata =
             self.recent.iter().find(|known| over.is_some() && known.resource_version == over);
@@ -168,11 +175,11 @@ impl LeaseApi {
             metadata.owner_references = Some(vec![owner.clone()]);
         }
 
-        let number = self.number.map(|number| shards::written(number, record));
-        if !self.annotations.is_empty() || number.is_some() {
+        let shard_annotation = self.number.map(|number| shards::written(number, record));
+        if !self.annotations.is_empty() || shard_annotation.is_some() {
             let annotations = metadata.annotations.get_or_insert_default();
             annotations.extend(self.annotations.clone());
-            annotations.extend(number);
+            annotations.extend(shard_annotation);
         }
 
         if let Some(observer) = &self.observer {

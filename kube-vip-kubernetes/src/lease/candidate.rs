@@ -229,6 +229,8 @@ impl Candidate {
         actions
     }
 
+    /// Updates the state for an event, and adds the resulting actions. Requests that are merely due
+    /// are left to [`Self::send`].
     pub(super) fn apply(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Wake => {}
@@ -318,6 +320,8 @@ impl Candidate {
         is_ours && (self.fit || observed.version.is_some())
     }
 
+    /// Adopts the Lease from a watch event if that is safe, and otherwise keeps it for a read to
+    /// verify.
     fn on_watch_event(&mut self, now: Now, observed: ObservedLease, actions: &mut Vec<Action>) {
         if self.is_known(&observed) {
             return;
@@ -348,14 +352,17 @@ impl Candidate {
         }
     }
 
+    /// Applies the answer to the pending request, and schedules the next request.
     fn on_response(&mut self, now: Now, answer: Answer, actions: &mut Vec<Action>) {
         let Some(pending) = self.pending.take() else { return };
 
         match answer {
             Answer::Is(observed) => {
-                let changed = !self.is_known(&observed);
+                // An unexplained conflict keeps its retry delay, so that writes cannot loop.
+                let must_back_off =
+                    self.is_known(&observed) && pending == (Pending::Look { after_conflict: true });
                 self.observe(now, observed, actions);
-                if changed || pending != (Pending::Look { after_conflict: true }) {
+                if !must_back_off {
                     self.schedule(now);
                 }
                 if !self.fit {
@@ -401,13 +408,14 @@ impl Candidate {
         self.observed.as_ref().is_some_and(|observed| observed.version.as_ref() == version)
     }
 
-    /// Updates the observed state. Seeing one of this host's records confirms that write.
+    /// Adopts a version of the Lease. One of this host's own writes extends its term; losing the
+    /// Lease, or an edit that shortens it, withdraws the term.
     fn observe(&mut self, now: Now, lease: ObservedLease, actions: &mut Vec<Action>) {
         if self.is_known(&lease) {
             return;
         }
 
-        let sent = lease.lease.as_ref().and_then(|(_, record)| self.sent_at(record));
+        let own_write_sent = lease.lease.as_ref().and_then(|(_, record)| self.sent_at(record));
         self.unconfirmed.clear();
         let before = self.observed.take();
         let Some((version, record)) = lease.lease else {
@@ -416,7 +424,7 @@ impl Candidate {
         };
 
         let (observed, is_shortened) =
-            self.after_write(now, before.as_ref(), version, record, sent.is_some());
+            self.after_write(now, before.as_ref(), version, record, own_write_sent.is_some());
         let record = &observed.record;
         // A restored etcd can return the record of this host's previous agent, which is no namesake.
         let is_restored = record.holder == self.name
@@ -430,7 +438,7 @@ impl Candidate {
         self.observed = Some(observed);
         if !self.holds() || is_shortened {
             self.withdraw(actions);
-        } else if let Some(sent) = sent {
+        } else if let Some(sent) = own_write_sent {
             self.extend(now, Term { epoch, until: sent + self.usable(duration) }, actions);
         }
     }
@@ -458,7 +466,9 @@ impl Candidate {
         is_own_write: bool,
     ) -> (Observed, bool) {
         let mut is_shortened = false;
-        let (since, free, ours) = match before {
+        // Each arm gives when the record was first seen, when others may take the Lease, and
+        // whether this host wrote it.
+        let (since, free_at, is_ours) = match before {
             // Only metadata, such as a label, has changed.
             Some(before) if before.record == record => (before.since, before.free, before.ours),
             Some(before) if record.is_edit_of(&before.record) => {
@@ -476,12 +486,15 @@ impl Candidate {
             Some(before) => (now.boot, self.free(now, &record, before), is_own_write),
             // On the first read, a record with our name is from this host's previous agent, presumed dead.
             None => {
-                let free = now.boot + record.term();
-                (now.boot, free, is_own_write || record.holder == self.name)
+                let free_at = now.boot + record.term();
+                (now.boot, free_at, is_own_write || record.holder == self.name)
             }
         };
 
-        (Observed { version: Some(version), record, since, free, ours }, is_shortened)
+        (
+            Observed { version: Some(version), record, since, free: free_at, ours: is_ours },
+            is_shortened,
+        )
     }
 
     /// When the Lease becomes available, given that `record` was first observed at `now`.
@@ -523,8 +536,8 @@ impl Candidate {
             now.boot
         } else if self.holds() && (may_write || !self.fit) {
             // Renew immediately after an agent restart or a deletion of the Lease.
-            let owns = self.fit && self.term.is_some() && observed.version.is_some();
-            if owns { observed.since + self.timing.retry } else { now.boot }
+            let has_current_term = self.fit && self.term.is_some() && observed.version.is_some();
+            if has_current_term { observed.since + self.timing.retry } else { now.boot }
         } else {
             self.draw_follower_request_time(now, observed.free, may_write)
         };
@@ -541,8 +554,8 @@ impl Candidate {
         let poll = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
 
         // Jitter lets the other candidates see the first write before they try.
-        let share = if self.is_first { 0.0 } else { self.next_random() / 40.0 };
-        let jitter = self.timing.retry.mul_f64(share);
+        let jitter_fraction = if self.is_first { 0.0 } else { self.next_random() / 40.0 };
+        let jitter = self.timing.retry.mul_f64(jitter_fraction);
 
         if self.fit && may_write {
             let acquisition = (free + self.head_start()).max(now.boot) + jitter;
@@ -569,16 +582,16 @@ impl Candidate {
 
     /// Marks the request that is due as pending, and returns it.
     fn start_request(&mut self, now: Now) -> Option<Request> {
-        let unverified = self.unverified.take().is_some();
-        if !unverified && now.boot < self.next {
+        let must_verify = self.unverified.take().is_some();
+        if !must_verify && now.boot < self.next {
             return None;
         }
 
-        let write = match &self.observed {
-            Some(observed) if !unverified => self.next_record(now, observed),
+        let record_to_write = match &self.observed {
+            Some(observed) if !must_verify => self.next_record(now, observed),
             _ => None,
         };
-        let Some(record) = write else {
+        let Some(record) = record_to_write else {
             self.pending = Some(Pending::Look { after_conflict: false });
             return Some(Request::Look);
         };
@@ -598,7 +611,7 @@ impl Candidate {
     fn next_record(&self, now: Now, observed: &Observed) -> Option<Record> {
         let stamp = next_renew_time(self.stamp, now.wall);
         // Other hosts round up too, and an unchanged timestamp would look like a manual edit.
-        let stamp = stamp + i64::from(stamp == observed.record.renewed);
+        let stamp = if stamp == observed.record.renewed { stamp + 1 } else { stamp };
 
         let holds = self.holds();
         let last = &observed.record;
@@ -606,16 +619,16 @@ impl Candidate {
             return holds.then(|| last.released(stamp));
         }
 
-        let next = match &observed.version {
+        let epoch_by_record = match &observed.version {
             _ if holds => last.transitions,
             // The Lease has never existed.
             None if *last == Record::default() => 0,
             _ => last.next_transitions(),
         };
         let transitions = match self.permission {
-            Permission::WhenFree(least) if self.free_at()? <= now.boot => {
-                least.filter(|least| is_newer(*least, next)).unwrap_or(next)
-            }
+            Permission::WhenFree(min_epoch) if self.free_at()? <= now.boot => min_epoch
+                .filter(|min_epoch| is_newer(*min_epoch, epoch_by_record))
+                .unwrap_or(epoch_by_record),
             Permission::WhenFree(_) | Permission::None => return None,
             Permission::Always(epoch) => epoch,
         };

@@ -9,7 +9,7 @@ use super::control_plane::ADDRESSES;
 use crate::client::{Access, LazyClient};
 
 /// The prefix of Go kube-vip's field manager, which derives from its executable name.
-const GO: &str = "kube-vip";
+const GO_MANAGER_PREFIX: &str = "kube-vip";
 
 /// Describes the owner of a foreign Lease, as a phrase to follow "is". `None` if the Lease does not exist or is a
 /// Service Lease of Rust or Go kube-vip.
@@ -24,13 +24,15 @@ pub async fn stranger(
 
     let client = LazyClient::new(server.clone()).client().await?;
     match client.request::<Value>(request).await {
-        Ok(lease) => Ok(by_object(&lease, is_node)),
+        Ok(lease) => Ok(describe_foreign_owner(&lease, is_node)),
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-fn by_object(lease: &Value, is_node: impl Fn(&str) -> bool) -> Option<String> {
+/// Describes who owns `lease`, judging by its field managers and its holder; `None` if it is a
+/// Service Lease of kube-vip.
+fn describe_foreign_owner(lease: &Value, is_node: impl Fn(&str) -> bool) -> Option<String> {
     let metadata = &lease["metadata"];
     if metadata["annotations"][ADDRESSES].is_string() {
         return Some("owned by the control plane".to_owned());
@@ -44,7 +46,7 @@ fn by_object(lease: &Value, is_node: impl Fn(&str) -> bool) -> Option<String> {
     // A Node as holder is not sufficient, since kubelet Leases have one too. The field manager must also be kube-vip
     // or unnamed.
     let may_be_ours = managers.is_empty() || managers.iter().copied().any(is_unnamed);
-    let is_go = managers.iter().any(|manager| manager.starts_with(GO));
+    let is_go = managers.iter().any(|manager| manager.starts_with(GO_MANAGER_PREFIX));
     if is_go || may_be_ours && (holder.is_empty() || is_node(holder)) {
         return None;
     }
@@ -88,11 +90,14 @@ mod tests {
                 "metadata": { "managedFields": managers },
                 "spec": { "holderIdentity": holder },
             });
-            let found = by_object(&lease, |name| name == "n1");
+            let found = describe_foreign_owner(&lease, |name| name == "n1");
             assert_eq!(found.as_deref(), expected, "{lease}");
         }
         let plane = json!({ "metadata": { "annotations": { ADDRESSES: "10.0.0.9" } } });
-        assert_eq!(by_object(&plane, |_| true).as_deref(), Some("owned by the control plane"));
-        assert_eq!(by_object(&json!({ "spec": null }), |_| true), None);
+        assert_eq!(
+            describe_foreign_owner(&plane, |_| true).as_deref(),
+            Some("owned by the control plane")
+        );
+        assert_eq!(describe_foreign_owner(&json!({ "spec": null }), |_| true), None);
     }
 }

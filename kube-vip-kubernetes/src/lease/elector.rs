@@ -179,22 +179,24 @@ impl Protocol for LeaseProtocol {
         }
     }
 
+    /// Prepares a request that waits for the shared request limit, if there is one. The timeout
+    /// includes that wait.
     fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
         let is_read = request == Request::Look;
         let response = self.api.send(request);
-        let limit = self.settings.timing.request();
+        let time_limit = self.settings.timing.request();
         let shared_watch = self.settings.many.clone();
 
         Some(Box::pin(async move {
-            let in_turn = async {
+            let rate_limited = async {
                 let _permit = match &shared_watch {
                     Some(shared_watch) => shared_watch.turn().await,
                     None => None,
                 };
                 response.await
             };
-            let result = timeout(limit, in_turn).await.unwrap_or_else(|_| {
-                Err(kube::Error::Service(format!("request timed out after {limit:?}").into()))
+            let result = timeout(time_limit, rate_limited).await.unwrap_or_else(|_| {
+                Err(kube::Error::Service(format!("request timed out after {time_limit:?}").into()))
             });
             (is_read, result)
         }))
@@ -203,7 +205,8 @@ impl Protocol for LeaseProtocol {
     async fn on_response(&mut self, now: Duration, (is_read, result): Self::Response) -> Event {
         let (answer, error) = self.api.ended(is_read, result);
 
-        if !self.note_denial(now, error.as_ref()) {
+        let is_recent_denial = self.note_denial(now, error.as_ref());
+        if !is_recent_denial {
             let lease = &self.settings.lease;
             self.last_error.note(
                 error.as_ref().map(error::of_request),
@@ -228,11 +231,13 @@ impl Protocol for LeaseProtocol {
         events
     }
 
+    /// Rewrites this host's record of `epoch` to last at most `seconds`. Returns whether that
+    /// succeeded.
     async fn shorten(&mut self, epoch: u64, seconds: u32) -> bool {
         // A renewal that is still in flight causes one conflict.
         for _ in 0..2 {
             let read = self.api.send(Request::Look).await;
-            let (answer, _) = self.api.ended(true, read);
+            let (answer, _) = self.api.ended(/* is_read */ true, read);
             let Answer::Is(ObservedLease { lease: Some((version, last)) }) = answer else {
                 return false;
             };
@@ -242,7 +247,7 @@ impl Protocol for LeaseProtocol {
 
             let record = last.shortened(seconds, wall_clock());
             let write = self.api.send(Request::Write { over: Some(version), record }).await;
-            if let (Answer::Written(_), _) = self.api.ended(false, write) {
+            if let (Answer::Written(_), _) = self.api.ended(/* is_read */ false, write) {
                 return true;
             }
         }

@@ -121,7 +121,9 @@ impl Shards {
                     Some(Some(lease)) => {
                         let new = Some(ShardCount::by(&lease));
                         sender.send_if_modified(|shard_count| {
-                            std::mem::replace(shard_count, new.clone()) != new
+                            let has_changed = *shard_count != new;
+                            *shard_count = new;
+                            has_changed
                         });
                     }
                 }
@@ -147,7 +149,7 @@ impl ShardCount {
 
 /// Detects hosts that hold Leases with a different shard count.
 pub struct ShardChecker {
-    several: Shards,
+    shards: Shards,
     server: LazyClient,
     request_timeout: Duration,
     /// Held shards of other counts, each with its record and when that was first seen.
@@ -155,8 +157,8 @@ pub struct ShardChecker {
 }
 
 impl ShardChecker {
-    pub fn new(several: Shards, server: Access, request_timeout: Duration) -> Self {
-        Self { several, server: LazyClient::new(server), request_timeout, others: BTreeMap::new() }
+    pub fn new(shards: Shards, server: Access, request_timeout: Duration) -> Self {
+        Self { shards, server: LazyClient::new(server), request_timeout, others: BTreeMap::new() }
     }
 
     /// Describes a Lease with a conflicting shard count, if there is one.
@@ -172,8 +174,10 @@ impl ShardChecker {
         found
     }
 
+    /// Lists the Leases, releases the expired shards of other counts, and describes the first
+    /// conflict, if any.
     async fn check(&mut self) -> kube::Result<Option<String>> {
-        let Shards { first, number } = &self.several;
+        let Shards { first, number } = &self.shards;
         let api: Api<Lease> = Api::namespaced(self.server.client().await?, &first.namespace);
         if *number == 1 {
             // Skip the list if sharding has never been used.
@@ -195,7 +199,8 @@ impl ShardChecker {
         Ok(conflict)
     }
 
-    /// Returns the first conflict, and the expired shards of other counts.
+    /// Finds the shards that were written with a different shard count than this host's. Returns a
+    /// description of the first one in use, and those that have expired.
     fn evaluate(&mut self, leases: &[Lease], now: Instant) -> (Option<String>, Vec<Lease>) {
         let mut conflict = None;
         let mut expired = Vec::new();
@@ -206,19 +211,21 @@ impl ShardChecker {
             let record = record_of(lease);
             let holder = record.holder.clone();
 
-            let number = if name == self.several.first.name {
+            let is_first_shard = name == self.shards.first.name;
+            let number = if is_first_shard {
                 shard_count(lease)
             } else {
-                match self.several.number_of(&name) {
+                match self.shards.number_of(&name) {
                     Some(number) if !holder.is_empty() => number,
                     _ => continue,
                 }
             };
-            if number == self.several.number {
+            if number == self.shards.number {
                 continue;
             }
 
-            if name != self.several.first.name {
+            // The other shards stop counting once their record has been unchanged for a whole term.
+            if !is_first_shard {
                 let since = match self.others.remove(&name) {
                     Some((known, since)) if known == record => since,
                     _ => now,
@@ -245,7 +252,7 @@ impl ShardChecker {
 mod tests {
     use super::*;
 
-    fn several(number: u32) -> Shards {
+    fn shards(number: u32) -> Shards {
         let first = LeaseName { namespace: "a".to_owned(), name: "lock".to_owned() };
         Shards { first, number }
     }
@@ -266,16 +273,16 @@ mod tests {
     }
 
     fn judged(number: u32, leases: &[Lease]) -> Option<String> {
-        let mut inspector = ShardChecker::new(several(number), Access::default(), Duration::ZERO);
+        let mut inspector = ShardChecker::new(shards(number), Access::default(), Duration::ZERO);
         inspector.evaluate(leases, Instant::now()).0
     }
 
     #[test]
     fn the_first_shard_keeps_the_unsharded_name() {
-        let names: Vec<_> = several(3).names().map(|name| name.to_string()).collect();
+        let names: Vec<_> = shards(3).names().map(|name| name.to_string()).collect();
         assert_eq!(names, ["a/lock", "a/lock-2-of-3", "a/lock-3-of-3"]);
         let numbers = ["lock-2-of-3", "lock", "lock-a-of-3", "other-2-of-3", "lock-2-of-"];
-        let numbers = numbers.map(|name| several(8).number_of(name));
+        let numbers = numbers.map(|name| shards(8).number_of(name));
         assert_eq!(numbers, [Some(3), None, None, None, None]);
     }
 
@@ -317,7 +324,7 @@ mod tests {
 
     #[test]
     fn a_shard_with_a_dead_holder_is_awaited_once() {
-        let mut inspector = ShardChecker::new(several(1), Access::default(), Duration::ZERO);
+        let mut inspector = ShardChecker::new(shards(1), Access::default(), Duration::ZERO);
         let (now, second) = (Instant::now(), Duration::from_secs(1));
         let held = [lease("lock-2-of-3", "n2", 0, None)];
         assert!(inspector.evaluate(&held, now).0.is_some());

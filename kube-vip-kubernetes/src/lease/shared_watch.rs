@@ -90,6 +90,7 @@ impl SharedWatch {
         namespace.is_some_and(|namespace| namespace.followed.delivers(&lease.name))
     }
 
+    /// The watch of a namespace, which is started unless it is running.
     fn namespace(&self, server: &Access, name: &str) -> Arc<Namespace> {
         let mut all = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = all.get(name).and_then(Weak::upgrade) {

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// Bytes of a list that are written as plain addresses.
 const READABLE_LENGTH: usize = 1024;
 
+/// Writes the addresses as a comma-separated list, with consecutive ones as a range.
 pub(super) fn encode(addresses: &BTreeSet<IpAddr>) -> String {
     let mut text = String::new();
     let mut previous = None;
@@ -41,10 +42,12 @@ fn push_address(text: &mut String, separator: char, previous: Option<IpAddr>, ad
     };
 }
 
-/// Subtracts the addresses read from `budget`. `None` for an invalid list, or one that exceeds the budget.
+/// Parses a list, and subtracts the number of its addresses from `budget`. `None` for an invalid
+/// list, or one that exceeds the budget.
 pub(super) fn decode(text: &str, budget: &mut usize) -> Option<BTreeSet<IpAddr>> {
     let mut addresses = Vec::new();
     for item in text.split(',') {
+        // A single address is a range that ends at distance 0.
         let (first, last) = item.split_once('-').unwrap_or((item, "+0"));
         let first = parse_address(first, addresses.last().copied())?;
         let last = parse_address(last, Some(first))?;

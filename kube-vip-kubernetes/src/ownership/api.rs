@@ -92,7 +92,8 @@ impl RegistryApi {
         }
     }
 
-    /// Reads Leases one by one. Returns those that RBAC does not allow to `get`.
+    /// Reads Leases one by one into `leases`, where `None` means that a Lease does not exist.
+    /// Returns those that RBAC does not allow to `get`.
     async fn get_leases<'a>(
         &mut self,
         client: &Client,
@@ -169,6 +170,7 @@ impl RegistryApi {
 
 impl Api for RegistryApi {
     async fn read_registry(&mut self) -> Result<String, ApiError> {
+        // The metadata is kept for the next write, which creates the registry if there is none.
         self.metadata = None;
         let request = requests(&self.name.namespace).get(&self.name.name, &GetParams::default());
         let metadata = match self.call(request).await {
@@ -203,14 +205,16 @@ impl Api for RegistryApi {
         })
     }
 
+    /// Lists the namespaces with many of these Leases, gets the rest, and lists those that RBAC
+    /// does not allow to `get`.
     async fn read_leases(&mut self, names: &BTreeSet<LeaseName>) -> Leases {
         let mut leases = Leases::new();
         let names = Vec::from_iter(names);
         let Ok(client) = self.client().await else { return leases };
 
-        let many = by_namespace(&names).filter(|names| names.len() > MAX_GETS);
-        let many: Vec<&LeaseName> = many.flatten().copied().collect();
-        self.list_leases(&client, &many, &mut leases).await;
+        let in_large_namespaces = by_namespace(&names).filter(|names| names.len() > MAX_GETS);
+        let in_large_namespaces: Vec<&LeaseName> = in_large_namespaces.flatten().copied().collect();
+        self.list_leases(&client, &in_large_namespaces, &mut leases).await;
 
         // Where a list has failed, each round still makes some progress.
         let unread = by_namespace(&names).filter(|names| !leases.contains_key(names[0]));

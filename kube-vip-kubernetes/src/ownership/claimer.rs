@@ -144,11 +144,12 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         ))
     }
 
-    /// Makes one attempt. Sends no request while everything is recorded.
+    /// Makes one attempt to record this node's claims, and returns when the next is due. Sends no
+    /// request while everything is recorded.
     pub async fn round(&mut self) -> Outcome {
         self.obstacle = None;
         self.yield_to_returned_hosts();
-        if !self.has_work() {
+        if !self.refresh_and_find_work() {
             return if self.has_pending() { Outcome::Blocked } else { Outcome::Idle };
         }
 
@@ -166,6 +167,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
                 }
             }
             Err(error) => {
+                // The registry's content is unknown now, so the next round must read it again.
                 self.ownership.lock().has_surplus = true;
                 if error != ApiError::Conflict && self.has_pending() {
                     self.obstacle =
@@ -180,6 +182,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         self.ownership.lock().pending().next().is_some()
     }
 
+    /// Revokes the addresses that another host answers for again, and remembers them as yielded.
     fn yield_to_returned_hosts(&mut self) {
         let grants = self.ownership.lock().grants().clone();
         let returned = self.legacy.returned(|address| grants.contains_key(address));
@@ -198,7 +201,9 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
     }
 
-    fn has_work(&mut self) -> bool {
+    /// Revokes outdated grants, notes an address that is left to a legacy agent as the obstacle,
+    /// and returns whether the registry needs a round.
+    fn refresh_and_find_work(&mut self) -> bool {
         let mut ownership = self.ownership.lock();
         ownership.refresh();
 
@@ -220,14 +225,16 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
                 .is_some_and(|(_, at)| *at + FORBIDDEN_RETRY <= ownership.now())
     }
 
-    /// Claims what is available. Returns the addresses that must be checked for legacy owners first.
+    /// Reads the registry, writes the claims that are available, and grants them. Returns the
+    /// addresses that must be checked for legacy owners first.
     async fn record(&mut self) -> Result<BTreeSet<IpAddr>, ApiError> {
         let text = self.api.read_registry().await;
         let mut registry = Registry::parse(&self.tolerate_forbidden(text)?);
         let is_ours = |entry: &&Entry| entry.claimant.as_ref() == Some(&self.claimant);
-        let recorded: Vec<Entry> = registry.entries.iter().filter(is_ours).cloned().collect();
+        let own_entries: Vec<Entry> = registry.entries.iter().filter(is_ours).cloned().collect();
 
-        // Taken after the read: a tenure that runs now proves that every other recorded one of its Lease has ended.
+        // The claims are taken after the read, so that a tenure that runs now proves that every other
+        // recorded tenure of its Lease has ended.
         let (mut claims, grants) = {
             let mut ownership = self.ownership.lock();
             ownership.refresh();
@@ -236,6 +243,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         };
 
         self.release_ended(&mut registry, &claims).await;
+        // A yielded address must not be inherited from a released entry, which would skip the
+        // probe.
         for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_none()) {
             entry.addresses.retain(|address| !self.yielded.contains(address));
         }
@@ -246,7 +255,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
         let is_new_tenure =
             claims.iter().any(|claim| !claim.is_recorded && !claim.addresses.is_empty());
-        if self.is_uncertain || is_new_tenure || !self.entries(&claims).eq(recorded) {
+        if self.is_uncertain || is_new_tenure || !self.entries(&claims).eq(own_entries) {
             let result = self.api.write_registry(text).await;
             self.is_uncertain = matches!(result, Err(ApiError::Failed(_)));
             self.forbidden = None;
@@ -329,26 +338,27 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
     /// Releases this agent's entries, which `claims` replace, and conflicting entries whose tenure has ended.
     async fn release_ended(&mut self, registry: &mut Registry, claims: &[Claim]) {
-        let held: BTreeMap<_, _> =
+        let held_uids: BTreeMap<_, _> =
             claims.iter().map(|claim| (&claim.lease, &claim.tenure.uid)).collect();
         let wanted = addresses(claims);
 
-        let mut in_the_way = Vec::new();
+        let mut blocking_entries = Vec::new();
         for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_some()) {
             let is_ours = entry.claimant.as_ref() == Some(&self.claimant);
-            let is_held = held.get(&entry.lease) == Some(&&entry.uid);
+            let is_held = held_uids.get(&entry.lease) == Some(&&entry.uid);
+            // This node holds that Lease object now, so any other claimant's tenure is over.
             if is_ours || is_held {
                 entry.claimant = None;
             } else if self.is_full || !entry.addresses.is_disjoint(&wanted) {
-                in_the_way.push(entry);
+                blocking_entries.push(entry);
             }
         }
 
-        let names = in_the_way.iter().map(|entry| entry.lease.clone()).collect();
-        let (leases, read) = self.read_leases(names).await;
-        for entry in in_the_way {
+        let names = blocking_entries.iter().map(|entry| entry.lease.clone()).collect();
+        let (leases, read_period) = self.read_leases(names).await;
+        for entry in blocking_entries {
             let Some(lease) = leases.get(&entry.lease) else { continue };
-            let has_ended = self.expiry.has_ended(entry, lease.as_ref(), &read);
+            let has_ended = self.expiry.has_ended(entry, lease.as_ref(), &read_period);
             if has_ended && !self.legacy.is_kept(&entry.lease, self.timing.lease) {
                 entry.claimant = None;
             }
@@ -406,26 +416,28 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         })
     }
 
-    /// Returns whether any address was cleared.
+    /// Marks as cleared the addresses that no legacy agent's Lease covers and no other host answers
+    /// for. Returns whether any was cleared and the registry has room for it.
     async fn check_for_legacy_owners(&mut self, addresses: &BTreeSet<IpAddr>) -> bool {
         if addresses.is_empty() {
             return false;
         }
 
-        let suspects = self.legacy.leases(addresses);
-        let names = suspects.iter().map(|(_, name)| name.clone()).collect();
-        let (leases, read) = self.read_leases(names).await;
+        let legacy_leases = self.legacy.leases(addresses);
+        let names = legacy_leases.iter().map(|(_, name)| name.clone()).collect();
+        let (leases, read_period) = self.read_leases(names).await;
 
         let mut free = addresses.clone();
-        for (address, name) in &suspects {
+        for (address, name) in &legacy_leases {
             let obstacle = match leases.get(name) {
                 None => format!("failed to read Lease {name}, which may cover {address}"),
+                // The Lease does not exist.
                 Some(None) => continue,
                 Some(Some(lease)) => {
                     let is_abandoned =
                         lease.record.holder.is_empty() && !self.legacy.may_have_standbys();
                     if is_abandoned
-                        || !self.expiry.is_in_legacy_use(name, lease, &self.timing, &read)
+                        || !self.expiry.is_in_legacy_use(name, lease, &self.timing, &read_period)
                     {
                         continue;
                     }

@@ -116,7 +116,7 @@ pub struct Ownership<K> {
     /// Addresses that are still granted under a Lease that they are no longer assigned to.
     moving: BTreeMap<IpAddr, Arc<LeaseName>>,
     grants: CowMap<IpAddr, u64>,
-    tenures: u64,
+    last_tenure_id: u64,
     /// The registry may list addresses that this node no longer answers for.
     pub(super) has_surplus: bool,
 }
@@ -141,7 +141,7 @@ impl<K> Shared<K> {
             companions: BTreeMap::new(),
             moving: BTreeMap::new(),
             grants: CowMap::new(),
-            tenures: 0,
+            last_tenure_id: 0,
             has_surplus: true,
         })))
     }
@@ -154,6 +154,7 @@ impl<K> Shared<K> {
 impl<K: Kernel> Ownership<K> {
     /// Assigns an address to a Lease and its companions, or to none. [`Self::refresh`] applies the consequences.
     pub fn assign(&mut self, address: IpAddr, to: Option<(&LeaseName, &BTreeSet<LeaseName>)>) {
+        // An address that is granted under its old Lease stays granted there while it moves.
         if let Some(old) = self.assignments.get(&address).cloned() {
             let state = self.state(&old);
             state.assigned.remove(&address);
@@ -182,8 +183,10 @@ impl<K: Kernel> Ownership<K> {
         let Record { holder, renewed, .. } = &lease.record;
         let state = self.state(name);
 
-        let is_update = state.renewed.replace(*renewed).is_some_and(|last| last != *renewed);
-        state.is_active |= is_update && state.holder == Holder::Peer && holder != node;
+        let last_renewed = state.renewed.replace(*renewed);
+        let is_update = last_renewed.is_some_and(|last| last != *renewed);
+        let is_written_by_peer = is_update && state.holder == Holder::Peer && holder != node;
+        state.is_active |= is_written_by_peer;
 
         let holder = if holder.is_empty() || holder == node {
             Holder::None
@@ -192,7 +195,9 @@ impl<K: Kernel> Ownership<K> {
         } else {
             Holder::Peer
         };
-        std::mem::replace(&mut state.holder, holder) != holder
+        let has_changed = state.holder != holder;
+        state.holder = holder;
+        has_changed
     }
 
     /// Accepts a term of the Lease object `uid`. Returns whether it starts a tenure, which has to be recorded.
@@ -216,6 +221,7 @@ impl<K: Kernel> Ownership<K> {
         self.expire(lease);
         self.state(lease).is_kept = true;
 
+        // The same epoch continues the running tenure.
         if let Some(tenure) = self.tenure(lease)
             && tenure.term.epoch == term.epoch
         {
@@ -227,6 +233,7 @@ impl<K: Kernel> Ownership<K> {
         }
 
         let entry = registry.and_then(|text| Registry::latest_entry(text, lease));
+        // Without the Lease's UID, the registry's entry supplies it.
         let uid = match &entry {
             Some(entry) if uid.is_empty() => entry.uid.as_str(),
             _ => uid,
@@ -246,7 +253,9 @@ impl<K: Kernel> Ownership<K> {
         true
     }
 
-    /// The API server may fail after this node has won a Lease, and before it has recorded the addresses.
+    /// Grants a tenure that is not recorded yet the addresses of its predecessor in `registry`. The
+    /// API server may fail after this node has won a Lease, and before it has recorded the
+    /// addresses.
     fn inherit_unrecorded(&mut self, lease: &LeaseName, registry: &str) {
         let state = self.state(lease);
         if state.is_recorded() {
@@ -268,10 +277,12 @@ impl<K: Kernel> Ownership<K> {
         }
     }
 
+    /// Extends the running tenure and its grants to `term`, or starts a new tenure if the UID or
+    /// the epoch differs. Returns whether it has started one.
     fn accept(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
         self.expire(lease);
-        self.tenures += 1;
-        let id = self.tenures;
+        self.last_tenure_id += 1;
+        let id = self.last_tenure_id;
         let since = self.now();
 
         let state = self.state(lease);
@@ -332,6 +343,7 @@ impl<K: Kernel> Ownership<K> {
             self.expire(&lease);
         }
 
+        // A moving address is given up once it has no Lease, or another agent holds the new one.
         let moved = self.moving.keys().filter(|address| {
             self.assignments.get(address).is_none_or(|lease| self.holder(lease) != Holder::None)
         });
@@ -359,6 +371,8 @@ impl<K: Kernel> Ownership<K> {
                 Some(lease) if self.holder(lease) == Holder::Peer => Participation::Leaves,
                 _ => Participation::Waits,
             };
+            // For a companion of several addresses, `Takes` wins; otherwise the first address
+            // decides.
             for lease in companions.iter().filter(|lease| !self.is_used(lease)) {
                 if part == Participation::Takes || !parts.contains_key(lease) {
                     parts.insert(lease.clone(), part);
@@ -414,6 +428,7 @@ impl<K: Kernel> Ownership<K> {
     pub(super) fn commit(&mut self, Claim { lease, tenure, addresses, .. }: &Claim) {
         let Some(current) = self.tenure(lease).filter(|current| current.id == tenure.id).cloned()
         else {
+            // The claim's tenure has ended meanwhile.
             self.has_surplus |= !addresses.is_empty();
             return;
         };
@@ -425,6 +440,7 @@ impl<K: Kernel> Ownership<K> {
         let assigned = state.assigned.clone();
         state.recorded = Some(current);
 
+        // Existing grants end unless the claim has them, and follow a newly recorded tenure.
         for address in granted.iter() {
             if !addresses.contains(address) {
                 log_failure(self.revoke(address));
@@ -433,6 +449,7 @@ impl<K: Kernel> Ownership<K> {
             }
         }
 
+        // The claim's other addresses are granted now. A moving one keeps its grant and its epoch.
         for address in addresses.iter().filter(|address| !granted.contains(address)) {
             if !assigned.contains(address) || self.legacy_companion(address).is_some() {
                 self.has_surplus = true;
@@ -454,7 +471,9 @@ impl<K: Kernel> Ownership<K> {
         self.companions.get(address)?.iter().find(|lease| self.holder(lease) == Holder::Legacy)
     }
 
-    /// Companions are acquired first, but one that cannot be written must not keep the address down.
+    /// Whether an address may be claimed: no legacy agent holds one of its companion Leases, and
+    /// all are secured or have had time to be. A companion that cannot be written must not keep the
+    /// address down.
     pub(super) fn is_claimable(&self, address: &IpAddr) -> bool {
         let Some(companions) = self.companions.get(address) else { return true };
         let tenure = self.assignments.get(address).and_then(|lease| self.tenure(lease));

@@ -20,6 +20,8 @@ struct Holder {
 }
 
 impl EarlyClaims {
+    /// Remembers a `Held` claim and its sender's failover delay. Any other claim makes this host
+    /// forget the holder.
     pub(super) fn hear(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
         if claim.kind == ClaimKind::Held {
             self.0.insert(lease, Holder { node: from.to_owned(), heard: now, claim, delay: None });

@@ -13,6 +13,8 @@ pub(super) const DELEGATES: usize = 63;
 
 /// Delegates that hold nothing together send about this many messages per heartbeat, and so do the quiet agents.
 const MESSAGES_PER_HEARTBEAT: usize = 16;
+/// How many silent agents the reason for [`Rule::Strict`] names.
+const MAX_NAMED_AGENTS: usize = 3;
 
 /// Whether a node's kernel answers probes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -106,33 +108,34 @@ impl Members {
         }
     }
 
-    /// Returns whether the delegates have changed.
+    /// Replaces the other agents, given by node name with whether each is expected to run, and
+    /// divides them into delegates and quiet agents. Returns whether the delegates have changed.
     pub(super) fn set(&mut self, members: BTreeMap<String, bool>) -> bool {
-        let before = self.roster();
+        let previous_roster = self.roster();
 
-        let own = position(&self.node, true);
-        let mut positions: Vec<_> = members
+        let own_key = delegate_order(&self.node, true);
+        let mut keys: Vec<_> = members
             .iter()
-            .map(|(name, is_expected)| position(name, *is_expected))
-            .chain([own])
+            .map(|(name, is_expected)| delegate_order(name, *is_expected))
+            .chain([own_key])
             .collect();
-        positions.sort_unstable();
-        let first_quiet = positions.get(self.max_delegates);
-        let is_delegate = |position| first_quiet.is_none_or(|first| position < *first);
-        self.is_delegate = is_delegate(own);
+        keys.sort_unstable();
+        let first_quiet = keys.get(self.max_delegates);
+        let is_delegate = |key| first_quiet.is_none_or(|first| key < *first);
+        self.is_delegate = is_delegate(own_key);
 
         let mut known = std::mem::take(&mut self.quiet);
         known.append(&mut self.delegates);
         for (name, is_expected) in members {
             let member = Member { is_expected, ..known.remove(&name).unwrap_or_default() };
-            if is_delegate(position(&name, is_expected)) {
+            if is_delegate(delegate_order(&name, is_expected)) {
                 self.delegates.insert(name, member);
             } else {
                 self.quiet.insert(name, member);
             }
         }
 
-        self.roster() != before
+        self.roster() != previous_roster
     }
 
     /// Whether this agent is a delegate, and the other delegates with whether each is expected to run.
@@ -178,9 +181,10 @@ impl Members {
         let link_count = member.links.len();
 
         member.was_down = false;
+        // A host that sends messages while it seems down only filters the probes.
         member.ignores_probes |= member.liveness == Liveness::Down;
-
-        if member.heard.is_none() || is_delegate && !was_live {
+        let ends_silence = member.heard.is_none() || is_delegate && !was_live;
+        if ends_silence {
             // Silence on all paths says nothing against a link.
             for heard in member.links.values_mut() {
                 *heard = Some(now);
@@ -198,7 +202,8 @@ impl Members {
         Some(is_delegate && has_changed)
     }
 
-    /// Returns the previous value if it differs. That still held at `as_of`.
+    /// Records whether a node's kernel answers probes. Returns the previous liveness, which still
+    /// held at `as_of`, if it differs.
     pub(super) fn set_liveness(
         &mut self,
         node: &str,
@@ -209,6 +214,7 @@ impl Members {
         if member.liveness == Liveness::Up {
             member.last_up = Some(as_of);
         }
+        // A host that was down does not count as live merely because probing has stopped.
         member.was_down = liveness == Liveness::Unknown && (member.was_down || member.is_down());
         member.ignores_probes &= liveness == Liveness::Down;
 
@@ -313,7 +319,7 @@ impl Members {
 
     /// Whether a delegate that should run is not heard.
     pub(super) fn is_incomplete(&self, now: Duration) -> bool {
-        self.counted(now).any(|(_, member)| !member.is_live(now, self.lifetime()))
+        self.voters(now).any(|(_, member)| !member.is_live(now, self.lifetime()))
     }
 
     pub(super) fn is_isolated(&self, now: Duration) -> bool {
@@ -322,21 +328,22 @@ impl Members {
 
     /// This host's position among the successors of a Lease. Delegates come first.
     pub(crate) fn rank(&self, now: Duration, lease: LeaseId, holder: Option<&str>) -> usize {
-        let own = lease.score(&self.node);
+        let own_score = lease.score(&self.node);
         let rivals = self.delegates.iter().filter(|(name, member)| {
             Some(name.as_str()) != holder && member.is_live(now, self.lifetime())
         });
         if self.is_delegate {
-            return rivals.filter(|(name, _)| lease.score(name) > own).count();
+            return rivals.filter(|(name, _)| lease.score(name) > own_score).count();
         }
 
         // Scores are uniform, so this is about the number of better ones.
-        let better_quiet = (u128::from(!own) * (self.quiet.len() as u128 + 1)) >> u64::BITS;
+        let scores_above = u128::from(u64::MAX - own_score);
+        let better_quiet = (scores_above * (self.quiet.len() as u128 + 1)) >> u64::BITS;
         rivals.count() + better_quiet as usize
     }
 
     /// The delegates that have a vote.
-    fn counted(&self, now: Duration) -> impl Iterator<Item = (&String, &Member)> {
+    fn voters(&self, now: Duration) -> impl Iterator<Item = (&String, &Member)> {
         let lifetime = self.lifetime();
         self.delegates
             .iter()
@@ -345,7 +352,7 @@ impl Members {
 
     /// The last moment at which this host was known to be in a majority.
     fn majority_heard(&self, now: Duration) -> Option<Duration> {
-        let mut heard: Vec<_> = self.counted(now).map(|(_, member)| member.heard).collect();
+        let mut heard: Vec<_> = self.voters(now).map(|(_, member)| member.heard).collect();
         heard.sort_unstable_by(|one, other| other.cmp(one));
 
         let others_needed = heard.len().div_ceil(2);
@@ -353,11 +360,13 @@ impl Members {
         *heard.get(last_needed)?
     }
 
+    /// The strongest rule that can decide the ownership of addresses on the interfaces `links`
+    /// without the API server.
     pub(crate) fn rule(&self, now: Duration, links: &BTreeSet<u32>) -> Rule {
         if let Some(obstacle) = &self.obstacle {
             return Rule::Strict(obstacle.clone());
         }
-        if self.counted(now).next().is_none() {
+        if self.voters(now).next().is_none() {
             return Rule::Alone;
         }
 
@@ -369,8 +378,9 @@ impl Members {
             return if links.is_empty() { Rule::Majority } else { Rule::UnverifiedLink };
         }
 
-        let silent = self.counted(now).filter(|(_, member)| !member.is_live(now, self.lifetime()));
-        let silent: Vec<&str> = silent.map(|(name, _)| name.as_str()).take(3).collect();
+        let silent = self.voters(now).filter(|(_, member)| !member.is_live(now, self.lifetime()));
+        let silent: Vec<&str> =
+            silent.map(|(name, _)| name.as_str()).take(MAX_NAMED_AGENTS).collect();
         Rule::Strict(format!(
             "no messages from the agent on {}; if this lasts, allow UDP to vip_peerport between the nodes",
             silent.join(", ")
@@ -393,7 +403,7 @@ impl Members {
 
 /// The sort key that selects the delegates. All agents compute the same order, in which a new node displaces at most
 /// one delegate.
-fn position(name: &str, is_expected: bool) -> (bool, u64) {
+fn delegate_order(name: &str, is_expected: bool) -> (bool, u64) {
     (!is_expected, LeaseId(0).score(name))
 }
 

@@ -234,6 +234,7 @@ impl Group {
         if has_changed {
             self.mark_all_changed();
         }
+        // An agent that has just appeared must learn soon which Leases this host holds.
         if was_absent && self.holds_any() {
             self.next_heartbeat = self.next_heartbeat.min(self.next_message);
         }
@@ -243,6 +244,8 @@ impl Group {
         }
     }
 
+    /// Passes another agent's claim to the Lease's seat, or keeps it as an early claim if there is
+    /// no seat yet.
     fn hear_claim(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
         if claim.kind == ClaimKind::Kept {
             // The Lease may have been deleted without its owner's knowledge. Its addresses are still in use.
@@ -289,7 +292,8 @@ impl Group {
         nodes.into_iter().cloned().collect()
     }
 
-    /// The message to send now, if any.
+    /// Builds the message that is due, if any, and schedules the next one. A heartbeat covers all
+    /// Leases; other messages cover only those with news.
     pub fn poll(&mut self, now: Duration) -> Option<Message> {
         self.note_activity(now);
         self.early_claims.expire(now);
@@ -306,6 +310,7 @@ impl Group {
             leases.extend(self.seats.keys());
             self.next_heartbeat = now + self.members.heartbeat();
         }
+        // A large group slows the heartbeats, but claims must be repeated before they lapse.
         if self.seats.values().any(|seat| seat.is_owner() || seat.is(ClaimKind::Taking)) {
             self.next_heartbeat = self.next_heartbeat.min(now + HEARTBEAT);
         }
@@ -317,16 +322,19 @@ impl Group {
             if seat.has_news() {
                 self.news.insert(lease);
             }
-            if seat.is(ClaimKind::Taking) && seat.contest.send() {
-                self.contests.insert(lease);
-                self.next_catch_up = Duration::ZERO;
+            if seat.is(ClaimKind::Taking) {
+                let is_first_message = seat.contest.send();
+                if is_first_message {
+                    self.contests.insert(lease);
+                    self.next_catch_up = Duration::ZERO;
+                }
             }
         }
 
         self.signs_of_life = self.signs_of_life.saturating_sub(1);
         self.next_message = now + REPEAT_INTERVAL;
-        let searches = self.kept() > 0 && self.members.is_incomplete(now);
-        self.next_search = if searches { now + SEARCH_INTERVAL } else { Duration::MAX };
+        let seeks_missing_agents = self.kept() > 0 && self.members.is_incomplete(now);
+        self.next_search = if seeks_missing_agents { now + SEARCH_INTERVAL } else { Duration::MAX };
         Some(Message { has_api: self.offers_api(), claims })
     }
 
@@ -346,14 +354,17 @@ impl Group {
     pub fn caught_up(&mut self, as_of: Duration) {
         self.next_catch_up = Duration::MAX;
         self.contests.retain(|lease| {
-            let due = self.seats.get_mut(lease).and_then(|seat| seat.contest.caught_up(as_of));
-            match due {
-                Some(due) => self.next_catch_up = self.next_catch_up.min(due),
+            let listening_until =
+                self.seats.get_mut(lease).and_then(|seat| seat.contest.caught_up(as_of));
+            match listening_until {
+                Some(listening_until) => {
+                    self.next_catch_up = self.next_catch_up.min(listening_until);
+                }
                 None => {
                     self.changed.insert(*lease);
                 }
             }
-            due.is_some()
+            listening_until.is_some()
         });
     }
 
@@ -361,7 +372,9 @@ impl Group {
     pub fn take_checks(&mut self, now: Duration) -> Vec<CheckRequest> {
         let requested = std::mem::take(&mut self.requested_checks).into_iter();
         let mut checks: Vec<_> = requested
-            .filter_map(|lease| Some(self.seats.get(&lease)?.request(lease, false)))
+            .filter_map(|lease| {
+                Some(self.seats.get(&lease)?.request(lease, /* is_periodic */ false))
+            })
             .collect();
 
         if self.next_kept_check <= now {
@@ -380,7 +393,7 @@ impl Group {
         let due = in_turn.filter(|(_, seat)| seat.needs_kept_check(now, is_isolated));
 
         for (lease, seat) in due.take(KEPT_CHECKS) {
-            checks.push(seat.request(*lease, true));
+            checks.push(seat.request(*lease, /* is_periodic */ true));
             self.last_kept_check = *lease;
         }
     }
@@ -570,7 +583,8 @@ impl Group {
             self.requested_checks.insert(lease);
         }
 
-        if offered_api && !seat.offers_api() && !self.offers_api() && self.is_delegate() {
+        let has_stopped_offering_api = offered_api && !seat.offers_api() && !self.offers_api();
+        if has_stopped_offering_api && self.is_delegate() {
             // The others must not wait for this agent, which may be about to exit.
             self.signs_of_life = self.signs_of_life.max(REPEATS);
         }

@@ -169,6 +169,8 @@ impl Seat {
         self.has_api && self.is_eligible
     }
 
+    /// Sets this host's claim, and schedules its repetition if it has changed. `None` stops
+    /// claiming.
     pub(crate) fn announce(&mut self, claim: Option<Claim>) {
         let has_changed = self.own != claim;
         self.own = claim;
@@ -236,6 +238,7 @@ impl Seat {
         }
 
         let answers = matches!(claim.kind, ClaimKind::Held | ClaimKind::Kept);
+        // The contest is over once the strongest rival answers for the addresses.
         if answers && self.rival.as_ref().is_some_and(|rival| rival.node == from) {
             self.contest.decide();
         }
@@ -258,6 +261,7 @@ impl Seat {
                 if let Some(rival) = &mut self.rival
                     && rival.node == from
                 {
+                    // A `Delay` claim carries milliseconds in place of an epoch.
                     rival.delay = Duration::from_millis(claim.epoch.into());
                     rival.delay_heard = now;
                 }
@@ -277,6 +281,8 @@ impl Seat {
         }
     }
 
+    /// Handles another agent's intent to take the Lease. A delegate vetoes it if the holder may
+    /// still answer.
     fn hear_intent(&mut self, now: Duration, from: &str, members: &Members) {
         let holder = self.live_rival_other_than(now, from, members);
         let is_holder_up = holder.is_some_and(|holder| members.is_up(&holder.node));
@@ -291,7 +297,9 @@ impl Seat {
         self.intended = Some(now);
     }
 
-    /// Returns whether the rival has only now become suspected.
+    /// Handles another agent's report that the holder of `epoch` ignores its probes. The report
+    /// counts only if this host cannot probe the holder itself. Returns whether the rival has only
+    /// now become suspected.
     fn hear_suspicion(&mut self, now: Duration, epoch: u32, members: &Members) -> bool {
         if self.has_active_claim() {
             self.schedule_reply();
@@ -340,7 +348,8 @@ impl Seat {
         true
     }
 
-    /// Whether the claim of a rival other than the sender takes precedence over `claim`.
+    /// Whether `claim` is to be ignored, because the claim of a rival other than the sender takes
+    /// precedence.
     fn is_superseded(&self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         let holder = self.live_rival_other_than(now, from, members);
         if claim.kind.is_active() {

@@ -151,6 +151,7 @@ impl Succession {
         group.with_seat(self.lease, |seat, members| {
             seat.duration = self.candidate.timing.lease;
             let mut step = Step { now, seat, members, actions: Vec::new(), wake: Duration::MAX };
+            // The previous step's actions have closed the fence, so the end may be announced now.
             if std::mem::take(&mut self.has_ended) {
                 step.seat.announce_end();
             }
@@ -170,6 +171,7 @@ impl Succession {
             self.candidate.send(now, &mut step.actions);
 
             self.claimant = self.claimant(&step);
+            // Without the API server, a leaving host relies on the group to hand the Lease over.
             self.skips_release = !self.candidate.fit
                 && step.seat.api_failed.is_some()
                 && !matches!(members.rule(now.boot, &step.seat.links), Rule::Strict(_));
@@ -183,10 +185,11 @@ impl Succession {
         let is_watch_event = matches!(event, Event::Heard(_));
         self.note_api_state(step, &event);
 
-        let before = self.record().cloned();
+        let previous_record = self.record().cloned();
         let mut actions = Vec::new();
         self.candidate.apply(step.now, event, &mut actions);
         step.seat.is_eligible = self.candidate.fit || self.tenure.is_some();
+        // A watch event suggests that the API server is back.
         if is_watch_event && !step.seat.has_api {
             self.candidate.retry_soon(step.now);
         }
@@ -194,9 +197,10 @@ impl Succession {
             self.first_read.get_or_insert(step.now.boot);
         }
 
-        // The message about a release may have been lost. A kept epoch may have been used twice.
+        // A new release in the record ends the rival's claim, in case its own message was lost. A `Kept`
+        // claim is exempt, because the record may have used the same epoch for another holder.
         if let Some(record) = self.record()
-            && before.as_ref() != Some(record)
+            && previous_record.as_ref() != Some(record)
             && record.is_released_by_holder()
             && let Some(rival) = &mut step.seat.rival
             && rival.claim.kind != ClaimKind::Kept
@@ -267,6 +271,8 @@ impl Succession {
         is_current.then(|| rival.clone())
     }
 
+    /// The holder according to other agents' claims: `Some(None)` if it has released the Lease, and
+    /// `None` if the record is the better source.
     fn claimant(&self, step: &Step<'_>) -> Option<Option<String>> {
         let Rival { node, claim, .. } = self.rival(step)?;
         if claim.kind.is_active() {

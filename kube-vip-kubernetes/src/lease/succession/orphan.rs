@@ -24,7 +24,9 @@ impl OrphanWatch {
         self.returned.is_some()
     }
 
-    /// Whether the link shows such an owner. `takeover` is the start of this host's tenure.
+    /// Watches for a previous owner whose host is up but whose agent is silent, and requests link
+    /// checks while there is one. Returns whether a check shows that it still answers. `takeover`
+    /// is the start of this host's tenure.
     pub(super) fn poll(&mut self, step: &mut Step<'_>, takeover: Duration) -> bool {
         let now = step.now.boot;
         let orphan = step.seat.rival.as_ref().filter(|rival| {
@@ -39,8 +41,8 @@ impl OrphanWatch {
             return false;
         }
 
-        let suspected = *self.returned.get_or_insert(now) + AGENT_TIMEOUT;
-        if !step.has_reached(suspected) {
+        let agent_deadline = *self.returned.get_or_insert(now) + AGENT_TIMEOUT;
+        if !step.has_reached(agent_deadline) {
             return false;
         }
 
@@ -51,7 +53,7 @@ impl OrphanWatch {
         }
         step.wake_at(self.next_check);
         step.seat.check.is_some_and(|check| {
-            check.started >= suspected
+            check.started >= agent_deadline
                 && matches!(check.responder, Some(Responder::Agent | Responder::Node))
         })
     }

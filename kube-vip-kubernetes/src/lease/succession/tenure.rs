@@ -62,10 +62,12 @@ impl Tenure {
 
     /// How this tenure is announced.
     fn claim(&self) -> Claim {
-        let kind = match (self.until, self.kept_since) {
-            (None, _) => ClaimKind::Taking,
-            (until, None) if until <= self.confirmed => ClaimKind::Held,
-            _ => ClaimKind::Kept,
+        let kind = if self.until.is_none() {
+            ClaimKind::Taking
+        } else if self.kept_since.is_none() && self.until <= self.confirmed {
+            ClaimKind::Held
+        } else {
+            ClaimKind::Kept
         };
         Claim { kind, epoch: self.claimed_epoch() }
     }
@@ -175,12 +177,14 @@ impl Succession {
         self.hold(step);
     }
 
-    /// Handles a write that the API server has accepted.
+    /// Handles a write that the API server has accepted: starts a tenure if there is none, and
+    /// extends its term if this host already answers.
     pub(super) fn confirm(&mut self, step: &mut Step<'_>, term: Term) {
         let epoch = term.epoch as u32;
         let is_checked = self.attempt.has_passed();
         let tenure = self.tenure.get_or_insert_with(|| {
-            // The record excludes all but successors without it, whose delay gives the claims time to arrive.
+            // Only agents without the API server can still compete, and they wait for claims to arrive,
+            // so this host need not wait.
             step.seat.contest.delay = Duration::ZERO;
             Tenure { is_checked, ..Tenure::new(epoch, step.now.boot, None) }
         });
@@ -197,11 +201,12 @@ impl Succession {
         tenure.outdated_since = None;
         step.seat.confirmed_until = term.until;
 
-        if let Some(current) = tenure.until {
+        if let Some(current_until) = tenure.until {
             if is_changed {
-                // News is offered even if the term is no later, so that the registry learns of it.
+                // Clearing `until` forces an offer even if the term is no later, so that the address
+                // registry learns of the new epoch or the confirmation.
                 tenure.until = None;
-                tenure.offer(step, term.until.max(current));
+                tenure.offer(step, term.until.max(current_until));
             } else {
                 tenure.offer(step, term.until);
             }
@@ -223,15 +228,16 @@ impl Succession {
         }
     }
 
-    /// Starts, extends or ends the tenure, if there is one.
+    /// Starts, extends or ends the tenure, if there is one, and notes for the log when this host
+    /// yields or misses a renewal.
     pub(super) fn hold(&mut self, step: &mut Step<'_>) {
         let Some(mut tenure) = self.tenure.take() else { return };
         let was_confirmed = tenure.is_confirmed();
-        let end = self.advance(step, &mut tenure).err();
+        let ends_with = self.advance(step, &mut tenure).err();
 
         let rival = step.live_rival();
         if let Some(Rival { node, .. }) = rival
-            && end.is_some()
+            && ends_with.is_some()
             && self.candidate.fit
         {
             self.decision = Some(format!("yielding to the claim of {node}"));
@@ -247,7 +253,7 @@ impl Succession {
 
         let claim = tenure.claim();
         self.tenure = Some(tenure);
-        match end {
+        match ends_with {
             Some(kind) => self.end(step, kind),
             None => step.seat.announce(Some(claim)),
         }
@@ -263,7 +269,8 @@ impl Succession {
         self.was_interrupted = !self.candidate.fit;
     }
 
-    /// An error ends the tenure, and says how to announce that.
+    /// Applies the clock, the record and the rival's claim to the tenure, and then starts or
+    /// continues answering. An error ends the tenure, and says how to announce that.
     fn advance(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
         if !self.candidate.fit || tenure.until.is_some_and(|until| step.has_reached(until)) {
             return Err(ClaimKind::Released);
@@ -296,7 +303,8 @@ impl Succession {
         }
     }
 
-    /// Offers the tenure's first term, once no other host can be answering.
+    /// Offers the tenure's first term, once no other host can be answering. Until then it returns
+    /// `Ok` without an offer; an error gives the tenure up.
     fn start_answering(
         &self,
         step: &mut Step<'_>,
@@ -306,9 +314,9 @@ impl Succession {
         if tenure.confirmed.is_some_and(|until| step.has_reached(until)) {
             return Err(ClaimKind::Released);
         }
-        let is_answered = rival.is_some_and(|rival| rival.claim.kind != ClaimKind::Taking)
+        let other_may_answer = rival.is_some_and(|rival| rival.claim.kind != ClaimKind::Taking)
             || !tenure.is_checked && self.may_be_kept(step);
-        if is_answered || !step.has_reached(tenure.start) {
+        if other_may_answer || !step.has_reached(tenure.start) {
             return Ok(());
         }
 
@@ -327,6 +335,7 @@ impl Succession {
                 now + self.full_term()
             }
             None => {
+                // Look again soon for the majority's acknowledgement.
                 step.wake_at(now + TAKEOVER_DELAY / 10);
                 return Ok(());
             }
@@ -362,18 +371,18 @@ impl Succession {
         let holder = record.holder.as_str();
         let epoch = record.transitions;
         if holder == candidate.name {
-            // Otherwise it is a write of this process whose confirmation came too late.
+            // Without a namesake, this is a write of this process whose confirmation came too late.
             return candidate.has_namesake();
         }
 
-        // Only a restored etcd takes an agent's epoch back.
-        let is_of_member = holder.is_empty() || step.members.contains(holder);
-        if is_of_member && is_newer(tenure.epoch, epoch) {
+        // An agent's record with an older epoch is outdated, or comes from a restored etcd.
+        let is_member = step.members.contains(holder);
+        if (holder.is_empty() || is_member) && is_newer(tenure.epoch, epoch) {
             return false;
         }
 
-        // A holder that hears no claims answers again once it has renewed.
-        let is_member = step.members.contains(holder);
+        // A non-member hears no claims and answers again once it has renewed, so it counts as
+        // replaced only while its record is unchanged.
         let is_predecessor = tenure.predecessor.as_ref().is_some_and(|predecessor| {
             let is_same_tenure = predecessor.holder == holder && predecessor.transitions == epoch;
             predecessor == record || is_same_tenure && is_member
@@ -383,30 +392,32 @@ impl Succession {
         tenure.confirmed.is_some() || !is_replaced
     }
 
-    /// Resolves a conflict with another agent's claim.
+    /// Resolves a conflict with another agent's claim. An error means that this host has lost.
     fn resolve(
         &self,
         step: &mut Step<'_>,
         tenure: &mut Tenure,
         rival: &Rival,
     ) -> Result<(), ClaimKind> {
-        let is_stronger =
+        let is_rival_stronger =
             wins((rival.claim.epoch, &rival.node), (tenure.claimed_epoch(), &self.candidate.name));
-        let answers = tenure.until.is_some();
+        let self_answers = tenure.until.is_some();
         let rival_answers = rival.claim.kind != ClaimKind::Taking;
 
-        let loses = match (answers, rival_answers) {
+        let loses = match (self_answers, rival_answers) {
             // The suspected holder is alive, or another successor was faster. A weaker one yields to the record.
-            (false, true) => tenure.confirmed.is_none() || is_stronger,
+            (false, true) => tenure.confirmed.is_none() || is_rival_stronger,
             (true, false) => is_newer(rival.claim.epoch, tenure.claimed_epoch()),
-            (false, false) | (true, true) => is_stronger,
+            (false, false) | (true, true) => is_rival_stronger,
         };
 
         if loses {
             return Err(ClaimKind::Released);
         }
 
-        if answers && rival_answers {
+        if self_answers && rival_answers {
+            // A weaker rival that keeps answering cannot hear this host, so this host stops
+            // instead.
             let contested_since = *tenure.contested_since.get_or_insert(step.now.boot);
             if contested_since + CONCEDE_AFTER <= rival.heard {
                 tenure.concede(step)?;
@@ -415,7 +426,8 @@ impl Succession {
         Ok(())
     }
 
-    /// Extends the term without the API server, once a renewal is overdue.
+    /// Extends the term without the API server, once a renewal is overdue. An error ends the
+    /// tenure, because another host answers or is better placed to.
     fn keep(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
         let now = step.now.boot;
         let term = self.full_term();
@@ -429,12 +441,13 @@ impl Succession {
             }
         }
 
-        let since = *tenure.kept_since.get_or_insert(now);
+        let kept_since = *tenure.kept_since.get_or_insert(now);
         // Unlike a Go agent, a previous owner stops by itself, and must be replaced then.
-        if !tenure.orphan.is_suspected() && tenure.note_challenge(step, since) {
+        if !tenure.orphan.is_suspected() && tenure.note_challenge(step, kept_since) {
             return Err(ClaimKind::Displaced);
         }
 
+        // This host's view is outdated while only other agents reach the API server.
         let is_outdated = !step.seat.has_api && step.members.has_api(now, None);
         tenure.outdated_since = is_outdated.then(|| tenure.outdated_since.unwrap_or(now));
         // An agent with the API server has not taken the Lease in time, so its Service may be gone.
@@ -448,11 +461,11 @@ impl Succession {
 
         // Only agents that were heard after the announcement can be expected to know of it.
         let interval = retry.min(term / 5);
-        if let Some(from) = step.members.keep_from(now, &step.seat.links)
-            && from >= since
-            && tenure.until <= Some(from + term - interval / 2)
+        if let Some(keep_from) = step.members.keep_from(now, &step.seat.links)
+            && keep_from >= kept_since
+            && tenure.until <= Some(keep_from + term - interval / 2)
         {
-            tenure.offer(step, from + term);
+            tenure.offer(step, keep_from + term);
         }
         step.wake_at(now + interval);
 

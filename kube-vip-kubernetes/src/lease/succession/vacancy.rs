@@ -88,11 +88,12 @@ impl Succession {
         let rank = step.members.rank(step.now.boot, self.lease, holder);
         self.update_role(step, rank, rival.is_some());
 
-        let least_epoch = if self.resumes(step) { None } else { step.seat.highest.map(next_epoch) };
+        let min_epoch = if self.resumes(step) { None } else { step.seat.highest.map(next_epoch) };
         self.note_silence(step, rival.as_ref());
 
         let live_rival = step.live_rival();
-        let is_free = self.candidate.free_at().is_some_and(|time| step.has_reached(time));
+        let is_record_free = self.candidate.free_at().is_some_and(|time| step.has_reached(time));
+        // If the record alone proves the Lease free, the candidate may write without a link check.
         let record_suffices =
             live_rival.is_none() && step.seat.has_api && self.needs_no_check(step);
         let failover_delay = rival.as_ref().map_or(Duration::ZERO, Rival::failover_delay);
@@ -100,10 +101,10 @@ impl Succession {
             && live_rival.is_none()
             && !record_suffices
             && !self.is_silent_for_less_than(step, failover_delay)
-            && (is_free && step.seat.has_api || self.is_vacant(step, rival.as_ref()));
+            && (is_record_free && step.seat.has_api || self.is_vacant(step, rival.as_ref()));
 
         if is_vacant {
-            self.attempt.phase = self.next_phase(step, rank, is_free);
+            self.attempt.phase = self.next_phase(step, rank, is_record_free);
         } else {
             self.attempt.abandon();
         }
@@ -111,14 +112,14 @@ impl Succession {
         // Messages are paced, so one that is sent now would delay the announcement of a release.
         if self.tenure.is_none() && !self.has_ended {
             let suspicion = self.suspicion(step, rival.as_ref(), rank, is_vacant);
-            let claim = self.follower_claim(step, least_epoch.unwrap_or_default());
+            let claim = self.follower_claim(step, min_epoch.unwrap_or_default());
             step.seat.announce(suspicion.or(claim));
         }
 
         let may_write = record_suffices
             || self.attempt.has_passed()
             || live_rival.is_some_and(|holder| self.deposes(step, &holder));
-        if may_write { Permission::WhenFree(least_epoch) } else { Permission::None }
+        if may_write { Permission::WhenFree(min_epoch) } else { Permission::None }
     }
 
     /// Sets what follows from this host's `rank` among the successors.
@@ -173,12 +174,15 @@ impl Succession {
         is_suspected.then_some(Claim { kind: ClaimKind::Suspicion, ..rival.claim })
     }
 
-    /// Whether the record names this host with the newest epoch.
+    /// Whether the record names this host with the newest epoch, and no rival has claimed that
+    /// epoch too.
     fn resumes(&self, step: &Step<'_>) -> bool {
         let is_newest = self.record().map(|record| record.transitions) == self.newest_epoch(step);
-        let is_shared =
+        let has_rival_same_epoch =
             step.seat.rival.as_ref().map(|rival| rival.claim.epoch) == step.seat.highest;
-        self.candidate.holds() && is_newest && (!is_shared || step.seat.highest.is_none())
+        self.candidate.holds()
+            && is_newest
+            && (!has_rival_same_epoch || step.seat.highest.is_none())
     }
 
     /// Whether the record alone proves that no agent answers.
@@ -187,7 +191,7 @@ impl Succession {
             return false;
         };
 
-        let is_new = observed.version.is_none() && observed.record.renewed == 0;
+        let has_never_existed = observed.version.is_none() && observed.record.renewed == 0;
         let may_be_kept = self.rival(step).is_some_and(|rival| rival.claim.kind.is_active())
             || step.seat.vetoed.is_some_and(|at| step.now.boot < at + CLAIM_LIFETIME);
 
@@ -196,7 +200,7 @@ impl Succession {
         let wait = if has_seen_owner { LISTENING_TIME } else { self.candidate.timing.lease };
         let is_released = observed.record.holder.is_empty() && step.has_reached(first_read + wait);
 
-        step.members.is_empty() || !may_be_kept && (is_new || is_released)
+        step.members.is_empty() || !may_be_kept && (has_never_existed || is_released)
     }
 
     /// Whether the holder alone has lost the API server, so that it serves outdated endpoints or a dead server.
@@ -217,13 +221,14 @@ impl Succession {
         }
 
         // An agent with the API server knows better which Services still exist, but the last owner has their connections.
-        let returns = self.was_interrupted
+        let is_returning_owner = self.was_interrupted
             && !self.candidate.waits
             && self.candidate.holds()
             && rival.is_none();
-        let leaver =
+        let releasing_node =
             rival.filter(|rival| !rival.claim.kind.is_active()).map(|rival| rival.node.as_str());
-        let defers = !returns && !step.seat.has_api && members.has_api(now, leaver);
+        let defers =
+            !is_returning_owner && !step.seat.has_api && members.has_api(now, releasing_node);
         if defers || matches!(members.rule(now, &step.seat.links), Rule::Strict(_)) {
             // Either can end through silence, which raises no event.
             step.wake_at(now + HEARTBEAT);
@@ -232,6 +237,8 @@ impl Succession {
         true
     }
 
+    /// When the Lease counts as vacant, judging by the more recent of the rival's claim and the end
+    /// of this host's own tenure; `None` if the claims give no such time.
     fn vacant_at(&self, step: &Step<'_>, rival: Option<&Rival>) -> Option<Duration> {
         let seat = &*step.seat;
         let own_end = seat.ended.filter(|(claim, at)| !self.is_outdated(claim.epoch, *at));
@@ -250,6 +257,8 @@ impl Succession {
     /// When the Lease counts as vacant if its holder is not heard again.
     fn vacant_after_silence(&self, step: &Step<'_>, holder: &Rival) -> Option<Duration> {
         let members = step.members;
+        // A link check can show that the holder has stopped answering, so its term need not run
+        // out.
         if members.is_on(&holder.node, &step.seat.links) && !holder.has_lost_agent(members) {
             if holder.is_down(members) {
                 return Some(holder.heard);
@@ -281,10 +290,12 @@ impl Succession {
             return if_api_failed(seat, time);
         }
 
+        // This process has never read the record, so only the state of an earlier process is left.
         let (restored, was_owner) = seat.restored?;
         if was_owner {
             Some(restored)
         } else if seat.links.is_empty() && !step.members.is_empty() {
+            // No link check can find the owner of routed addresses, so a whole term must pass.
             Some(restored + HEARTBEAT + self.candidate.timing.lease)
         } else {
             Some(restored + LISTENING_TIME)
@@ -294,7 +305,7 @@ impl Succession {
     /// Advances the attempt on a Lease that looks vacant. `is_free`: the record says so too.
     fn next_phase(&mut self, step: &mut Step<'_>, rank: usize, is_free: bool) -> Phase {
         let now = step.now.boot;
-        let by_record = is_free && step.seat.has_api;
+        let can_acquire_record = is_free && step.seat.has_api;
 
         match self.attempt.phase {
             Phase::Idle => {
@@ -309,17 +320,24 @@ impl Succession {
                 step.wake_at(now + CHECK_TIMEOUT);
                 Phase::Checking(now)
             }
-            Phase::Checking(since) => self.continue_check(step, since, by_record),
+            Phase::Checking(since) => self.continue_check(step, since, can_acquire_record),
             Phase::Deaf(since) => self.continue_listening(step, since),
-            Phase::Acquiring(until) if by_record && !step.has_reached(until) => {
+            Phase::Acquiring(until) if can_acquire_record && !step.has_reached(until) => {
                 Phase::Acquiring(until)
             }
             Phase::Acquiring(_) => self.retry(step, Duration::ZERO),
         }
     }
 
-    /// Advances the check that began at `since`. `by_record`: the record is free, and can be written.
-    fn continue_check(&mut self, step: &mut Step<'_>, since: Duration, by_record: bool) -> Phase {
+    /// Evaluates the link check that began at `since`, and then acquires the record, takes the
+    /// Lease without it, or tries again later. `can_acquire_record` means that the record is free
+    /// and the API server answers.
+    fn continue_check(
+        &mut self,
+        step: &mut Step<'_>,
+        since: Duration,
+        can_acquire_record: bool,
+    ) -> Phase {
         let now = step.now.boot;
         if step.seat.vetoed >= Some(since) {
             return self.retry(step, RETRY_AFTER_VETO);
@@ -331,7 +349,7 @@ impl Succession {
             return Phase::Checking(since);
         };
 
-        if by_record {
+        if can_acquire_record {
             return match self.kept_until(step, check) {
                 Some(time) if now < time => self.retry(step, RETRY_AFTER_CHECK.min(time - now)),
                 _ => Phase::Acquiring(now + self.candidate.timing.request()),
@@ -341,8 +359,10 @@ impl Succession {
             return self.retry(step, RETRY_AFTER_CHECK);
         }
 
+        // An unanswered check proves nothing if this host itself receives nothing.
         let has_heard = std::mem::take(&mut self.attempt.has_heard);
-        if !has_heard && (self.attempt.was_deaf || !self.hears_network(step, since)) {
+        let can_receive = has_heard || !self.attempt.was_deaf && self.hears_network(step, since);
+        if !can_receive {
             if self.needs_witness(step) {
                 self.candidate.ask_now(step.now);
             }
@@ -392,7 +412,8 @@ impl Succession {
         }
     }
 
-    /// A host that hears nothing may be the one that has failed.
+    /// Whether this host has evidence from `since` onwards that it is still connected. A host that
+    /// hears nothing may be the one that has failed.
     fn hears_network(&self, step: &mut Step<'_>, since: Duration) -> bool {
         let members = step.members;
         match members.rule(step.now.boot, &step.seat.links) {
@@ -432,12 +453,14 @@ impl Succession {
 
         let mut turns = turn(rank);
         if self.candidate.defers() {
+            // A host that defers takes its turn after all hosts that do not.
             let last_rank = step.members.len().saturating_sub(1).max(SUCCESSORS - 1);
             turns += turn(last_rank) + 1;
         }
 
-        let yields = rank >= SUCCESSORS && step.seat.intended.is_some_and(|at| since < at + GRACE);
-        let grace = if yields { GRACE } else { Duration::ZERO };
+        let yields_to_intent =
+            rank >= SUCCESSORS && step.seat.intended.is_some_and(|at| since < at + GRACE);
+        let grace = if yields_to_intent { GRACE } else { Duration::ZERO };
         TURN * turns + grace
     }
 
@@ -456,6 +479,7 @@ impl Succession {
         let is_answered = check.responder.is_some();
 
         match self.rival(step).filter(|rival| rival.claim.kind.is_active()) {
+            // A `Held` term ends with the record.
             Some(rival) if rival.claim.kind == ClaimKind::Held => None,
             Some(rival) => {
                 let may_answer = is_answered
@@ -465,7 +489,8 @@ impl Succession {
             }
             None if is_answered => Some(self.first_read.max(step.seat.vetoed)? + lease),
             None => {
-                // No successor can have replaced a record that is still fresh.
+                // Routed addresses have no link to ask, so this host listens for a successor's claim. A
+                // record that is still fresh can have no successor yet.
                 let age = step.now.wall.saturating_sub(self.record()?.renewed).unsigned_abs();
                 let is_old = Duration::from_micros(age) >= lease;
                 (links.is_empty() && is_old).then_some(self.first_read? + LISTENING_TIME)
