@@ -81,7 +81,8 @@ pub struct Obstacles {
 }
 
 impl Obstacles {
-    /// Only the allocating host knows that a pool is exhausted.
+    /// Why a Service that waits for an address gets none; `None` until the pools are known. Only
+    /// the allocating host knows for certain that a pool is exhausted.
     pub fn of(&self, service: &Name) -> Option<String> {
         let policy = self.pools.policy.borrow();
         let policy = policy.as_ref()?;
@@ -166,7 +167,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Campaigns for whichever Lease the scope names.
+    /// Campaigns for whichever Lease the scope names, and starts over when that changes. Returns
+    /// once the sender of `ended` is dropped.
     async fn run(mut self, mut ended: watch::Receiver<()>) {
         let Some(mut leases) = self.scope.as_ref().map(|scope| scope.lease.clone()) else {
             return self.campaign(ended).await;
@@ -180,6 +182,7 @@ impl Candidate {
                     _ = ended.changed() => {}
                     Ok(()) = leases.changed() => {}
                 }
+                // Closing this channel makes the campaign release its Lease and return.
                 drop(end_campaign);
             };
 
@@ -192,6 +195,8 @@ impl Candidate {
         }
     }
 
+    /// Competes for the allocator Lease until the sender of `ended` is dropped. While it holds the
+    /// Lease, it allocates, and publishes the pools' status and record.
     async fn campaign(&self, mut ended: watch::Receiver<()>) {
         let Self { client, settings, pools, problems, .. } = self;
         let server = &settings.election.server;
@@ -311,7 +316,9 @@ impl<'a> Leader<'a> {
             let pause = started.elapsed() * PAUSE_FACTOR;
 
             for batch in due.chunks(MAX_CONCURRENT_WRITES) {
-                if state.has_changed().unwrap_or(true) || ended.has_changed().is_err() {
+                let may_have_lost_lease = state.has_changed().unwrap_or(true);
+                let is_shutting_down = ended.has_changed().is_err();
+                if may_have_lost_lease || is_shutting_down {
                     return;
                 }
                 self.write(batch).await;
@@ -344,6 +351,8 @@ impl<'a> Leader<'a> {
             return (Vec::new(), true);
         };
 
+        // A write is settled once the watch shows another version. Until then, the pass assumes
+        // that it has succeeded.
         self.unconfirmed.retain(|name, write| {
             services.get(name).is_some_and(|service| service.version == write.base_version)
         });
@@ -361,7 +370,8 @@ impl<'a> Leader<'a> {
         };
         let Allocation { mut wanted, problems } = allocate(expected, policy, is_ours, reserved);
 
-        // The cloud provider may be running, and then removes its own finalizers.
+        // Unless this host holds the cloud provider's Lease, that may be running, and removes its own
+        // finalizers.
         if self.settings.election.lease.name != CLOUD_PROVIDER_LEASE {
             wanted.retain(|name, _| {
                 let service = &services[name];
@@ -407,6 +417,7 @@ impl<'a> Leader<'a> {
         Some(Arc::clone(&service.uid))
     }
 
+    /// Sends the updates concurrently, unless this host's term could end before they time out.
     async fn write(&mut self, updates: &[Update]) {
         let client = match self.server.client().await {
             Ok(client) => client,
@@ -417,6 +428,7 @@ impl<'a> Leader<'a> {
             return;
         }
 
+        // A write that fails may still take effect, so each counts as allocated before it is sent.
         let attempted_at = Instant::now();
         for Update { name, version, assignment } in updates {
             let write = UnconfirmedWrite {
@@ -438,6 +450,7 @@ impl<'a> Leader<'a> {
         }
     }
 
+    /// Logs the result of a write. A successful one counts against the Service's rate limit.
     fn finish_write(&mut self, update: &Update, result: kube::Result<()>, attempted_at: Instant) {
         let Update { name, assignment, .. } = update;
         let result = match result {
@@ -544,6 +557,7 @@ async fn write_status(
 
     let api: Api<objects::FullService> = Api::namespaced(client, &update.name.namespace);
     let mut object = api.get(&update.name.name).await?;
+    // The write must fail if the Service has changed since the allocation pass saw it.
     object.metadata.resource_version.clone_from(&update.version);
 
     let annotations = object.metadata.annotations.get_or_insert_default();

@@ -98,10 +98,10 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
     let sender = Part::required(server.saved(), "service-networks");
     let receiver = sender.subscribe();
     tokio::spawn(async move {
-        let look = wait_until_listable::<Networks>(&server, Api::all, true);
+        let probe = wait_until_listable::<Networks>(&server, Api::all, /* gives_up */ true);
         let has_service_cidrs = tokio::select! {
             () = sender.closed() => return,
-            found = look => found,
+            is_listable = probe => is_listable,
         };
         if has_service_cidrs {
             let followed = follow_all::<Networks>(server, "ServiceCIDRs");
@@ -110,9 +110,10 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
 
         // Keep restored networks: an API server that has just started denies everything.
         sender.set(sender.get().unwrap_or_default());
+        let probe = wait_until_listable::<ClusterIps>(&server, Api::all, /* gives_up */ false);
         tokio::select! {
             () = sender.closed() => return,
-            _ = wait_until_listable::<ClusterIps>(&server, Api::all, false) => {}
+            _ = probe => {}
         }
 
         let followed = follow_all::<ClusterIps>(server, "Service cluster IPs");
@@ -132,11 +133,12 @@ pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> 
     tokio::spawn(async move {
         let mut pause = MIN_BACKOFF;
         loop {
-            let found = tokio::select! {
+            let probe = wait_until_listable::<Allowed>(&server, Api::all, /* gives_up */ true);
+            let is_listable = tokio::select! {
                 () = sender.closed() => return,
-                found = wait_until_listable::<Allowed>(&server, Api::all, true) => found,
+                is_listable = probe => is_listable,
             };
-            if found {
+            if is_listable {
                 break;
             }
 

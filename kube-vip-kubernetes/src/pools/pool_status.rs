@@ -22,7 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 type Services = BTreeMap<Name, Service>;
 
-/// Runs until it is dropped.
+/// Writes the address counters of MetalLB's pools whenever they change. Runs until it is dropped.
 pub(super) async fn publish(
     server: &Access,
     mut pools: PolicyWatch,
@@ -60,6 +60,8 @@ pub(super) async fn publish(
     }
 }
 
+/// The status of each `IPAddressPool` by name. Empty while MetalLB's controller writes them, or the
+/// policy is not current.
 fn statuses(policy: &Policy, services: &Services) -> BTreeMap<String, Value> {
     let mut all = BTreeMap::new();
     if !policy.is_current || policy.metallb.as_ref().is_none_or(|metallb| metallb.has_controller) {

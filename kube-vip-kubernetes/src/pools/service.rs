@@ -146,17 +146,17 @@ impl AddressFields {
 
     /// If a user has changed the request since the allocation, returns a copy that adopts it.
     pub(super) fn with_changed_request(&self) -> Option<Self> {
-        let written = self.allocated_addresses()?;
+        let allocated = self.allocated_addresses()?;
         let requested = self.request()?.as_str();
 
-        let is_repeated = self.address.is_some()
+        let spec_repeats_annotation = self.address.is_some()
             && self.requested.as_deref().and_then(first_address) == Some(requested);
-        if is_repeated {
+        if spec_repeats_annotation {
             // Earlier versions wrote `loadBalancerIP` beside the annotation, which MetalLB refuses.
             return Some(Self { address: None, from_pool: self.addresses.clone(), ..self.clone() });
         }
 
-        if written == requested || first_address(written) == Some(requested) {
+        if allocated == requested || first_address(allocated) == Some(requested) {
             return None;
         }
         Some(Self {

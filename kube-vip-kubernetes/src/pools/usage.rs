@@ -26,14 +26,16 @@ pub struct PoolUsage {
 }
 
 impl Policy {
+    /// The size of each pool and how many of the `used` addresses it has, per IP version.
     pub fn usage(&self, used: &BTreeSet<IpAddr>) -> Vec<PoolUsage> {
         let named = self
             .pools()
             .map(|(name, pool)| (name, &pool.ranges[..], pool.is_metallb, pool.auto_assign));
-        let by_namespace = self
-            .by_namespace
-            .valid()
-            .map(|(key, pool)| (key, std::slice::from_ref(pool), false, self.metallb.is_none()));
+        let by_namespace = self.by_namespace.valid().map(|(key, pool)| {
+            let is_metallb = false;
+            let auto_assign = self.metallb.is_none();
+            (key, std::slice::from_ref(pool), is_metallb, auto_assign)
+        });
 
         let mut usages = Vec::new();
         for (name, ranges, is_metallb, auto_assign) in named.chain(by_namespace) {

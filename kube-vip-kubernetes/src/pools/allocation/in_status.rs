@@ -19,6 +19,7 @@ impl<'a> Pass<'a> {
     pub(super) fn keep(mut services: Vec<Entry<'a>>, addresses: &mut Addresses<'a>) -> Self {
         // Of Services that can no longer share an address, the one that was edited last loses it.
         services.sort_by_key(|(_, service)| {
+            // Comparing the length first orders the decimal versions numerically.
             (service.version.as_ref().map(String::len), &service.version)
         });
 
@@ -26,7 +27,7 @@ impl<'a> Pass<'a> {
         let mut waiting = Vec::new();
         for (name, service) in services {
             if addresses.may_keep(&name.namespace, service) {
-                addresses.take_all(&service.ingress_ips, service, false);
+                addresses.take_all(&service.ingress_ips, service, /* shares */ false);
                 kept.push((name, service));
             } else {
                 waiting.push((name, service));
@@ -35,9 +36,13 @@ impl<'a> Pass<'a> {
         Self { kept, waiting }
     }
 
+    /// Assigns addresses to the waiting Services, and then a second IP family to those that kept
+    /// theirs.
     pub(super) fn finish(mut self, addresses: &mut Addresses<'a>, allocation: &mut Allocation) {
         let policy = addresses.policy;
         self.waiting.sort_by_key(|(name, service)| {
+            // `false` sorts first: Services with a request, then those with an address, then the
+            // oldest.
             let has_no_request = request(service) == Ok(None);
             (has_no_request, service.ingress_ips.is_empty(), &service.created, *name)
         });
@@ -89,25 +94,28 @@ impl Allocation {
 }
 
 impl Addresses<'_> {
+    /// Whether the Service may keep the addresses in its status: they match its request, if any,
+    /// and its pool allows them.
     fn may_keep(&self, namespace: &str, service: &Service) -> bool {
-        let own = &service.ingress_ips;
-        if own.is_empty() {
+        let current = &service.ingress_ips;
+        if current.is_empty() {
             return false;
         }
 
         if let Ok(Some(requested)) = request(service) {
-            let is_same = requested.len() == own.len()
-                && requested.iter().all(|address| own.contains(address));
+            let is_same = requested.len() == current.len()
+                && requested.iter().all(|address| current.contains(address));
             if !is_same {
                 return false;
             }
         }
 
-        let is_unknown = own.iter().any(|address| self.policy.pool_of(*address).is_none());
+        // An unknown address may be in a pool that is missing from the policy.
+        let is_unknown = current.iter().any(|address| self.policy.pool_of(*address).is_none());
         if is_unknown && !self.policy.has_all_pools {
             return true;
         }
-        matches!(self.check(own, namespace, service), Ok(()) | Err(Problem::NamespacePending))
+        matches!(self.check(current, namespace, service), Ok(()) | Err(Problem::NamespacePending))
     }
 
     fn assign(&mut self, namespace: &str, service: &Service) -> Result<Vec<IpAddr>, Problem> {
@@ -117,7 +125,7 @@ impl Addresses<'_> {
         };
 
         self.check(&requested, namespace, service)?;
-        self.take_all(&requested, service, false);
+        self.take_all(&requested, service, /* shares */ false);
         Ok(requested)
     }
 
@@ -128,10 +136,12 @@ impl Addresses<'_> {
         let pool = self.policy.pool_of(first)?;
 
         let second = self.find_named(pool, *family, service)?;
-        self.take(second, service, false);
+        self.take(second, service, /* shares */ false);
         Some(second)
     }
 
+    /// Checks that the Service may have `addresses`: they match its IP families, are available, and
+    /// are in one pool that permits the Service.
     fn check(
         &self,
         addresses: &[IpAddr],
@@ -178,6 +188,8 @@ fn comma_separated(addresses: &[IpAddr]) -> String {
     texts.join(",")
 }
 
+/// The addresses that the Service asks for in its annotation or its spec; `None` if it asks for
+/// none.
 fn request(service: &Service) -> Result<Option<Vec<IpAddr>>, Problem> {
     let text = match (&service.assignment.requested, &service.assignment.address) {
         (None, None) => return Ok(None),

@@ -52,6 +52,7 @@ pub(super) fn allocate<'a>(
     let reserved = reserved.filter(|address| policy.node_ports(*address).is_none()).collect();
     let mut addresses = Addresses::new(policy, reserved);
 
+    // Under MetalLB's rules, a Service's status is the only record of its addresses.
     let (in_status, services): (Vec<_>, Vec<_>) = services.partition(|(_, service)| {
         policy.metallb.is_some()
             && is_ours(service)
@@ -61,19 +62,21 @@ pub(super) fn allocate<'a>(
     let in_status = in_status::Pass::keep(in_status, &mut addresses);
     addresses.taken.extend(addresses.reserved.iter().map(|address| (*address, Taken::Whole)));
 
+    // All addresses in use are marked as taken before any new one is allocated.
     let mut waiting = Vec::new();
     let mut allocated = Vec::new();
     for (name, service) in services {
-        let ours = is_ours(service);
-        let is_managed = ours && service.stays;
-        let moved = if is_managed { service.assignment.with_changed_request() } else { None };
-        let assignment = moved.as_ref().unwrap_or(&service.assignment);
+        let is_own_service = is_ours(service);
+        let is_managed = is_own_service && service.stays;
+        let with_new_request =
+            if is_managed { service.assignment.with_changed_request() } else { None };
+        let assignment = with_new_request.as_ref().unwrap_or(&service.assignment);
         if is_managed && assignment.addresses.is_none() && assignment.request().is_none() {
             waiting.push((name, service));
             continue;
         }
 
-        addresses.take_held(&name.namespace, service, assignment, ours);
+        addresses.take_held(&name.namespace, service, assignment, is_own_service);
         if is_managed {
             let wanted = assignment.adopted();
             if wanted.allocated_addresses().is_some() {
@@ -154,13 +157,15 @@ impl<'a> Addresses<'a> {
         }
     }
 
+    /// Marks an address as used by the Service. With `shares`, an address outside the named pools
+    /// is taken only for the Service's ports.
     fn take(&mut self, address: IpAddr, service: &Service, shares: bool) {
         // All Services share a node's address. Admission settles conflicts between their ports.
         if self.policy.node_ports(address).is_some() {
             return;
         }
 
-        let new = if shares && self.policy.pool_of(address).is_none() {
+        let usage = if shares && self.policy.pool_of(address).is_none() {
             Taken::Ports(service.ports.clone())
         } else if let Some(sharing) = &service.sharing {
             Taken::Keyed(sharing.clone())
@@ -170,14 +175,15 @@ impl<'a> Addresses<'a> {
 
         match self.taken.entry(address) {
             Entry::Vacant(entry) => {
-                entry.insert(new);
+                entry.insert(usage);
             }
-            Entry::Occupied(mut entry) => match (entry.get_mut(), new) {
-                (Taken::Ports(all), Taken::Ports(more)) => all.extend(more),
-                (Taken::Keyed(all), Taken::Keyed(more)) if all.key == more.key => {
-                    all.ports.extend(more.ports);
+            Entry::Occupied(mut entry) => match (entry.get_mut(), usage) {
+                (Taken::Ports(existing), Taken::Ports(added)) => existing.extend(added),
+                (Taken::Keyed(existing), Taken::Keyed(added)) if existing.key == added.key => {
+                    existing.ports.extend(added.ports);
                 }
-                (all, _) => *all = Taken::Whole,
+                // Users with incompatible kinds of sharing leave no room for another.
+                (existing, _) => *existing = Taken::Whole,
             },
         }
     }
@@ -213,7 +219,7 @@ impl<'a> Addresses<'a> {
         service: &Service,
     ) -> Result<AddressFields, Problem> {
         if self.is_inherited(namespace, service) {
-            self.take_all(&service.ingress_ips, service, false);
+            self.take_all(&service.ingress_ips, service, /* shares */ false);
             // A request in the spec would keep the user from replacing the address later.
             let kept = service.assignment.with_addresses(&service.ingress_ips, None);
             return Ok(AddressFields { address: None, ..kept });
@@ -226,7 +232,7 @@ impl<'a> Addresses<'a> {
             }
             Err(problem) => {
                 // The Service keeps using the addresses in its status.
-                self.take_all(&service.ingress_ips, service, false);
+                self.take_all(&service.ingress_ips, service, /* shares */ false);
                 Err(problem)
             }
         }
@@ -266,15 +272,16 @@ impl<'a> Addresses<'a> {
         given
     }
 
-    /// Follows a Service to another pool or IP family, or reports an address that has left its pool.
+    /// Follows a Service to another pool or IP family, or reports an address that has left its
+    /// pool. Returns the Service's new fields; `None` if they stay.
     fn complete(
         &mut self,
         namespace: &str,
         service: &Service,
         assignment: &AddressFields,
     ) -> Result<Option<AddressFields>, Problem> {
-        let own: Vec<IpAddr> = assignment.specified_addresses().collect();
-        let current_pool = own.first().and_then(|address| self.policy.pool_of(*address));
+        let current: Vec<IpAddr> = assignment.specified_addresses().collect();
+        let current_pool = current.first().and_then(|address| self.policy.pool_of(*address));
         let current_pool = current_pool.map(|(name, _)| name);
 
         let requests_other_pool = service.pool.is_some() && service.pool.as_deref() != current_pool;
@@ -287,14 +294,18 @@ impl<'a> Addresses<'a> {
             return Ok(Some(self.updated_fields(service, assignment, &new, None)));
         }
 
-        let missing: Vec<Family> =
-            service.families.iter().copied().filter(|family| !has_family(&own, *family)).collect();
-        if !missing.is_empty() && !own.is_empty() && assignment.requested.is_none() {
+        let missing_families: Vec<Family> = service
+            .families
+            .iter()
+            .copied()
+            .filter(|family| !has_family(&current, *family))
+            .collect();
+        if !missing_families.is_empty() && !current.is_empty() && assignment.requested.is_none() {
             let pool = current_pool.map(str::to_owned);
-            let service = Service { families: missing, pool, ..service.clone() };
+            let service = Service { families: missing_families, pool, ..service.clone() };
             return match self.allocate_addresses(namespace, &service) {
                 Ok(more) => {
-                    let all = [own, more].concat();
+                    let all = [current, more].concat();
                     Ok(Some(self.updated_fields(&service, assignment, &all, None)))
                 }
                 Err(problem) if service.needs_all => Err(problem),
@@ -304,11 +315,12 @@ impl<'a> Addresses<'a> {
         }
 
         if current_pool.is_none() {
-            self.check_in_namespace_pool(namespace, assignment, &own)?;
+            self.check_in_namespace_pool(namespace, assignment, &current)?;
         }
         Ok(None)
     }
 
+    /// Fails if allocated addresses are no longer in the namespace's pool, or that pool is gone.
     fn check_in_namespace_pool(
         &self,
         namespace: &str,
@@ -354,11 +366,15 @@ impl<'a> Addresses<'a> {
             return self.allocate_from_named_pools(&pools, service);
         }
 
+        // Only a dedicated pool, or the one the Service already uses, comes before its namespace's
+        // pool.
         pools.retain(|(_, pool)| pool.is_dedicated() || named::is_current(pool, service));
         self.allocate_from_named_pools(&pools, service)
             .or_else(|_| self.allocate_from_namespace_pool(namespace, service))
     }
 
+    /// Takes one address per IP family from the namespace's pool. Fails if it finds none, or too
+    /// few for a Service that requires all families.
     fn allocate_from_namespace_pool(
         &mut self,
         namespace: &str,
@@ -390,7 +406,8 @@ impl<'a> Addresses<'a> {
         Ok(given)
     }
 
-    /// Prefers the Service's present address, then one that it can share, then a free one.
+    /// Finds an address of `family` in the pool, without taking it. Prefers the Service's present
+    /// address, then one that it can share, then a free one.
     fn find(
         &mut self,
         (key, pool): (&'a str, &'a Pool),

@@ -67,6 +67,7 @@ pub(super) fn candidates<'a>(
     }
 
     pools.sort_by_key(|(_, pool)| {
+        // `false` sorts first, so a pool without a priority comes after those with one.
         (!is_current(pool, service), !pool.is_dedicated(), pool.priority.is_none(), pool.priority)
     });
     Ok(pools)
@@ -106,7 +107,7 @@ impl<'a> Addresses<'a> {
             return Err(Problem::no_address(names.join(" or "), ranges, *family, &self.reserved));
         }
 
-        self.take_all(&given, service, false);
+        self.take_all(&given, service, /* shares */ false);
         Ok(given)
     }
 
@@ -115,7 +116,8 @@ impl<'a> Addresses<'a> {
         service.families.iter().map(|family| self.find_named(pool, *family, service)).collect()
     }
 
-    /// Prefers the Service's present address, then one that it can share, then a free one.
+    /// Finds an address of `family` in a named pool, without taking it. Prefers the Service's
+    /// present address, then one that it can share, then a free one.
     pub(super) fn find_named(
         &mut self,
         (name, pool): Named<'a>,

@@ -13,11 +13,15 @@ use super::metallb::{self, Components, Spec};
 use super::{Definitions, NamedPool, ObjectProblem, Policy, native};
 
 const MAX_FORMER_POOLS: usize = 64;
+/// The object name of a problem that concerns all objects of a kind.
+const WHOLE_KIND: &str = "";
 
-/// `metallb` is MetalLB's namespace, if its objects are read.
+/// The policy that follows `last`, given the listed objects. `metallb` is MetalLB's namespace, if
+/// its objects are read.
 pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) -> Policy {
     let mut builder = Builder { listings, problems: BTreeSet::new() };
     let mut policy = last.clone();
+    // Definitions from MetalLB's objects are dropped once those are no longer read.
     if metallb.is_none() {
         let pools = policy.definitions.pools.into_iter().filter(|(_, pool)| !pool.is_metallb);
         policy.definitions = Definitions {
@@ -33,6 +37,7 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) ->
     if listings.is_listed(Kind::ConfigMap) {
         policy.by_namespace = keys.into();
     }
+    // At this point `problems` concerns only the pools.
     policy.has_all_pools = builder.problems.is_empty()
         && listings.is_listed(Kind::ConfigMap)
         && listings.of(Kind::AddressPool).next().is_some();
@@ -61,6 +66,8 @@ fn config_map_keys(listings: &Listings) -> Option<BTreeMap<String, String>> {
 }
 
 impl Definitions {
+    /// Puts the ConfigMap's pools whose ranges have gone since `last` at the front of the former
+    /// pools, and forgets those whose ranges are back.
     fn remember_former(&mut self, last: &Self) {
         let is_gone = |old: &NamedPool| self.pools.values().all(|pool| pool.ranges != old.ranges);
         let gone = last.pools.iter().filter(|(_, old)| !old.is_metallb && is_gone(old));
@@ -91,6 +98,8 @@ struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
+    /// Updates `pools` from MetalLB's `IPAddressPool` objects and the ConfigMap's `keys`. An
+    /// invalid or conflicting pool is reported, and keeps its last valid version.
     fn update_pools(
         &mut self,
         pools: &mut BTreeMap<String, NamedPool>,
@@ -114,7 +123,8 @@ impl<'a> Builder<'a> {
         }
         changed.retain(|(name, pool)| pools.get(*name) != Some(pool));
 
-        // A deleted pool gives way to its renamed successor.
+        // A deleted pool stops assigning addresses by itself, and gives way to a new pool that overlaps
+        // it, as after a rename.
         pools.retain(|name, pool| {
             let is_deleted = pool.is_metallb && listings.is_absent(Kind::AddressPool, name);
             pool.auto_assign &= !is_deleted;
@@ -130,6 +140,8 @@ impl<'a> Builder<'a> {
         update(pools, changed);
     }
 
+    /// Updates the BGP peers and the advertisements from MetalLB's valid objects. Communities and
+    /// BFD profiles are read first, because the others refer to them.
     fn update_announcements(&mut self, Definitions { peers, l2, bgp, .. }: &mut Definitions) {
         let listings = self.listings;
 
@@ -152,7 +164,8 @@ impl<'a> Builder<'a> {
         update(bgp, valid);
     }
 
-    /// The valid objects of a kind.
+    /// Translates the objects of a kind, returns the valid ones, and reports the others. `last` has
+    /// the last valid versions, and only affects the report's wording.
     fn read<T>(
         &mut self,
         kind: Kind,
@@ -165,7 +178,7 @@ impl<'a> Builder<'a> {
                 Ok((translated, warnings)) => {
                     valid.push((name, translated));
                     for warning in warnings {
-                        self.report(kind, name, false, warning);
+                        self.report(kind, name, /* is_refused */ false, warning);
                     }
                 }
                 Err(error) => self.refuse(kind, name, &error, last.contains_key(name)),
@@ -174,6 +187,8 @@ impl<'a> Builder<'a> {
         valid
     }
 
+    /// Reports an object that cannot be used. `has_last` means that an earlier valid version stays
+    /// in force. For the ConfigMap, `name` is that of the pool.
     fn refuse(&mut self, kind: Kind, name: &str, error: &str, has_last: bool) {
         let effect = if has_last { "its last valid version applies" } else { "it is not used" };
         let text = format!("{error}; correct it, until then {effect}");
@@ -181,9 +196,14 @@ impl<'a> Builder<'a> {
         if kind == Kind::ConfigMap
             && let Some((config_map, _)) = self.listings.of(kind).next()
         {
-            self.report(kind, config_map, true, format!("pool {name}: {text}"));
+            self.report(
+                kind,
+                config_map,
+                /* is_refused */ true,
+                format!("pool {name}: {text}"),
+            );
         } else {
-            self.report(kind, name, true, text);
+            self.report(kind, name, /* is_refused */ true, text);
         }
     }
 
@@ -217,10 +237,13 @@ impl<'a> Builder<'a> {
                 ),
                 Listing::Failed(error) => format!("failed to list {names}: {error}"),
             };
-            self.report(*kind, "", *listing != Listing::NotInstalled, text);
+            let is_refused = *listing != Listing::NotInstalled;
+            self.report(*kind, WHOLE_KIND, is_refused, text);
         }
     }
 
+    /// Reports that MetalLB's namespace has no pool, and that the cloud provider's ConfigMap keys
+    /// are not used beside MetalLB's objects.
     fn report_missing_pools(&mut self, policy: &Policy, namespace: &str) {
         let kind = Kind::AddressPool;
         if self.listings.is_listed(kind) && self.listings.of(kind).next().is_none() {
@@ -232,14 +255,14 @@ impl<'a> Builder<'a> {
                 "; create one, or set metallb_namespace"
             };
             let text = format!("namespace {namespace} has no IPAddressPool{rest}");
-            self.report(kind, "", false, text);
+            self.report(kind, WHOLE_KIND, /* is_refused */ false, text);
         }
 
         if let Some((key, _)) = policy.by_namespace.valid().next() {
             let text = format!(
                 "with metallb_enable, no address is allocated from {key}; rename the key to pool-NAME"
             );
-            self.report(Kind::ConfigMap, "", false, text);
+            self.report(Kind::ConfigMap, WHOLE_KIND, /* is_refused */ false, text);
         }
     }
 }

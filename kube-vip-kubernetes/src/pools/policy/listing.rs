@@ -175,6 +175,8 @@ impl Scope {
         }
     }
 
+    /// Applies this kind's watch events to `listings`. Returns once the watch has failed and the
+    /// API server refuses a list too.
     async fn watch_until_refused(&self, server: &Access, listings: &watch::Sender<Listings>) {
         let scope = self.clone();
         let kind = self.kind;
@@ -210,6 +212,8 @@ impl Scope {
         }
     }
 
+    /// Tries a list, and returns why the API server refuses it; `None` if it succeeds or fails
+    /// otherwise.
     async fn refusal(&self, server: &Access) -> Option<Listing> {
         let client = LazyClient::new(server.clone()).client().await.ok()?;
         let api = self.api(client);

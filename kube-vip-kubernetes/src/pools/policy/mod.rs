@@ -133,6 +133,7 @@ impl Policy {
             return Some(address.into());
         }
 
+        // The prefix length is in the binding that contains this very advertisement.
         let mut bindings = self.definitions.bgp.values();
         let binding = bindings
             .find(|binding| std::ptr::eq(&raw const binding.advertisement, advertisement))?;

@@ -24,7 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Objects that refer to each other are applied within this time, and get no event meanwhile.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Waits until the API server answers.
+/// Reads the recorded definitions, and waits until the API server answers. They are empty if the
+/// record is missing, invalid or forbidden.
 pub(super) async fn read(server: &Access, name: Option<LeaseName>) -> Definitions {
     let Some(name) = name else { return Definitions::default() };
     loop {
@@ -55,10 +56,11 @@ pub(super) fn encode(definitions: &Definitions) -> Option<String> {
     serde_json::to_string(&public).ok()
 }
 
-/// Runs until it is dropped.
+/// Keeps the record of the policy's definitions up to date, and writes an event for each new
+/// problem. Runs until it is dropped.
 pub(in crate::pools) async fn publish(server: &Access, node: &str, mut watch: PolicyWatch) {
     let mut store = watch.sources.record.clone().map(|name| Store::new(server.clone(), name));
-    let mut written = None;
+    let mut last_written = None;
     let mut last_error = LastError::default();
     let mut reported = BTreeSet::new();
 
@@ -73,7 +75,7 @@ pub(in crate::pools) async fn publish(server: &Access, node: &str, mut watch: Po
 
         if let Some((text, problems)) = current {
             if let Some(store) = &mut store
-                && written.as_ref() != Some(&text)
+                && last_written.as_ref() != Some(&text)
             {
                 let update = store.update(|annotations| {
                     annotations.remove(KEY);
@@ -82,7 +84,7 @@ pub(in crate::pools) async fn publish(server: &Access, node: &str, mut watch: Po
                     }
                 });
                 let error = update.await.err();
-                written = error.is_none().then_some(text);
+                last_written = error.is_none().then_some(text);
                 last_error.note(error, warn_not_recorded, || ());
             }
             report_new(server, node, &watch.sources, problems, &mut reported).await;
@@ -115,6 +117,7 @@ async fn report_new(
             Err(error) if !error::is_forbidden(&error) => {
                 debug!(%error, "failed to write an event");
             }
+            // An RBAC denial counts as reported, since a retry would be denied too.
             _ => {
                 reported.insert(problem);
             }

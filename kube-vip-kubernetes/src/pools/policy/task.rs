@@ -100,6 +100,8 @@ struct Task {
 }
 
 impl Task {
+    /// Publishes a new policy in `part` whenever the listings change, and starts the watches that
+    /// it needs. Deleted objects are forgotten only after a delay.
     async fn run(mut self, part: &Part<Policy>, mut needs_nodes: watch::Receiver<bool>) {
         let mut changes = self.listings.subscribe();
         if self.sources.config_map.is_some() {
@@ -113,7 +115,7 @@ impl Task {
         let recorded = Policy { definitions, ..Policy::default() };
         // Objects that were deleted before the start get no delay.
         let mut deletions_due = Some(Instant::now());
-        let mut delay = DELETION_DELAY;
+        let mut deletion_delay = DELETION_DELAY;
 
         loop {
             let listings = changes.borrow_and_update().clone();
@@ -134,13 +136,15 @@ impl Task {
             let mut wake = None;
             if self.is_complete(&listings) {
                 let now = Instant::now();
+                // Missing CRDs lengthen the delay, until all pools are back and no deletion is
+                // pending.
                 if policy.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds) {
-                    delay = RESTORATION_TIME;
+                    deletion_delay = RESTORATION_TIME;
                 } else if deletions_due.is_none() && last.has_all_pools {
-                    delay = DELETION_DELAY;
+                    deletion_delay = DELETION_DELAY;
                 }
 
-                let due = deletions_due.filter(|at| *at > now).unwrap_or(now + delay);
+                let due = deletions_due.filter(|at| *at > now).unwrap_or(now + deletion_delay);
                 let has_deletions = !deleted_kinds(&policy.definitions, &listings).is_empty();
                 deletions_due = has_deletions.then_some(due);
                 wake = deletions_due;
@@ -163,6 +167,7 @@ impl Task {
         !self.started.is_empty() && listings.0.keys().eq(&self.started)
     }
 
+    /// Starts a watch for each of `kinds` that has none yet.
     fn watch(&mut self, kinds: impl IntoIterator<Item = Kind>) {
         let Sources { config_map, metallb, .. } = &self.sources;
         for kind in kinds {
@@ -185,13 +190,16 @@ impl Task {
         }
     }
 
+    /// Forgets MetalLB's deleted objects, for each kind that the API server confirms is not being
+    /// uninstalled.
     async fn apply_deletions(&self, definitions: &mut Definitions, listings: &Listings) {
         let Some(namespace) = &self.sources.metallb else { return };
         let mut server = LazyClient::new(self.server.clone());
         for kind in deleted_kinds(definitions, listings) {
             let check =
                 async { is_being_uninstalled(server.client().await?, kind, namespace).await };
-            if let Ok(Ok(false)) = timeout(REQUEST_TIMEOUT, check).await {
+            let is_still_installed = matches!(timeout(REQUEST_TIMEOUT, check).await, Ok(Ok(false)));
+            if is_still_installed {
                 definitions.forget_deleted(kind, listings);
             }
         }
@@ -229,6 +237,7 @@ async fn is_being_uninstalled(client: Client, kind: Kind, namespace: &str) -> ku
     for (resource, name) in [crd, namespace] {
         let named = ListParams::default().fields(&format!("metadata.name={name}"));
         match Api::<AnyObject>::all_with(client.clone(), &resource).list(&named).await {
+            // An empty list matches too: the object is gone.
             Ok(found)
                 if found.iter().all(|object| object.metadata.deletion_timestamp.is_some()) =>
             {

@@ -50,6 +50,7 @@ impl Binding {
     }
 }
 
+/// Takes a field with names of `kind` objects, and warns of each that does not exist.
 fn references(
     spec: &mut Spec,
     field: &str,
@@ -66,6 +67,7 @@ fn references(
     Ok(names)
 }
 
+/// Translates an `L2Advertisement`.
 pub(in super::super) fn l2(spec: &mut Spec, listings: &Listings) -> Result<Binding, String> {
     #[derive(Deserialize)]
     struct Preferred {
@@ -85,6 +87,8 @@ pub(in super::super) fn l2(spec: &mut Spec, listings: &Listings) -> Result<Bindi
     Ok(binding)
 }
 
+/// Translates a `BGPAdvertisement`. `aliases` maps the names from `Community` objects to their
+/// values.
 pub(in super::super) fn bgp(
     spec: &mut Spec,
     listings: &Listings,
@@ -101,12 +105,12 @@ pub(in super::super) fn bgp(
         words.try_into().map_err(|error| format!("{error}, or a name from a Community object"))?;
 
     let lengths = [("aggregationLength", 32), ("aggregationLengthV6", 128)];
-    for (family, (field, full)) in lengths.into_iter().enumerate() {
-        let length = spec.take::<Option<u8>>(field)?.unwrap_or(full);
-        if length > full {
-            return Err(format!("{field} must be at most {full}"));
+    for (family, (field, host_length)) in lengths.into_iter().enumerate() {
+        let length = spec.take::<Option<u8>>(field)?.unwrap_or(host_length);
+        if length > host_length {
+            return Err(format!("{field} must be at most {host_length}"));
         }
-        if length < full {
+        if length < host_length {
             advertisement.aggregates[family] = true;
             binding.prefix_lengths[family] = Some(length);
         }

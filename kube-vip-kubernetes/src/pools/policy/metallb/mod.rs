@@ -59,7 +59,8 @@ impl Spec {
         Selector::from_api(field, self.take(field)?)
     }
 
-    /// Warns if a field is set. `effect` says what happens instead.
+    /// Removes a field, and warns if it was set. `effect` says what happens instead. Returns
+    /// whether it was set.
     fn unsupported(&mut self, field: &str, effect: &str) -> bool {
         let value = self.fields.remove(field);
         let is_set = value.is_some_and(|value| !value.is_null() && value != false && value != "");
@@ -79,6 +80,7 @@ struct ServiceAllocation {
     service_selectors: Vec<LabelSelector>,
 }
 
+/// Translates an `IPAddressPool`.
 pub(super) fn pool(
     spec: &mut Spec,
     labels: &BTreeMap<String, String>,

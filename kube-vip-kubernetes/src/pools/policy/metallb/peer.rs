@@ -53,6 +53,7 @@ impl fmt::Debug for BgpPeer {
     }
 }
 
+/// Translates a `BGPPeer`. `profiles` has the valid BFD profiles by name.
 pub(in super::super) fn peer(
     spec: &mut Spec,
     listings: &Listings,
@@ -62,6 +63,7 @@ pub(in super::super) fn peer(
     let (hold_seconds, keepalive_seconds) = timers(spec)?;
 
     let multihop = spec.take("ebgpMultiHop")?;
+    // `unsupported` removes its field, which then reads as unset below.
     if multihop {
         let effect = "only the hold timer watches this multihop session; lower holdTime, and remove the field";
         spec.unsupported("bfdProfile", effect);
@@ -75,7 +77,7 @@ pub(in super::super) fn peer(
     }
 
     spec.unsupported("connectTime", "connections are retried after 0.25 to 10 s; remove the field");
-    // MetalLB ignores it too.
+    // `disableMP` is accepted and ignored, as in MetalLB.
     spec.take::<bool>("disableMP")?;
 
     let peer = BgpPeer {
@@ -98,7 +100,8 @@ pub(in super::super) fn peer(
             .unsupported("vrf", "no node connects to this peer; peer in the default VRF"),
     };
 
-    if peer.address.is_some() != peer.interface.is_empty() {
+    let has_interface = !peer.interface.is_empty();
+    if peer.address.is_some() == has_interface {
         return Err("exactly one of peerAddress and interface must be set".into());
     }
     Ok(peer)
@@ -120,6 +123,7 @@ fn bfd_timers(
     }
 }
 
+/// Takes the local and the remote AS number. The remote one is `None` for any external AS.
 fn as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
     let local = spec.take_nonzero("localASN")?;
     let own = spec.take_nonzero("myASN")?;
@@ -134,6 +138,8 @@ fn as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
     }
 }
 
+/// Takes the hold and keepalive times in seconds. A keepalive of zero stands for a third of the
+/// hold time.
 fn timers(spec: &mut Spec) -> Result<(u16, u16), String> {
     let hold = seconds(spec, "holdTime")?;
     let keepalive = seconds(spec, "keepaliveTime")?;
@@ -187,6 +193,7 @@ fn secret_password(listings: &Listings, name: &str) -> Option<Vec<u8>> {
     Some(password)
 }
 
+/// Translates a `BFDProfile` to its receive interval, transmit interval and multiplier.
 pub(in super::super) fn bfd_profile(spec: &mut Spec) -> Result<BfdTimers, String> {
     spec.unsupported("echoMode", "only control packets detect failures; remove the field");
     spec.unsupported("passiveMode", "nodes start BFD sessions too; remove the field");
