@@ -108,7 +108,8 @@ impl Writer {
     async fn maintain(&mut self) {
         let mut pause = MIN_BACKOFF;
         loop {
-            if self.is_published() != Some(false) {
+            let is_outdated = self.is_published() == Some(false);
+            if !is_outdated {
                 tokio::select! {
                     changed = self.nodes.changed() => if changed.is_err() { return },
                     Ok(()) = self.text.changed() => {}
@@ -156,6 +157,8 @@ impl Writer {
         api.patch(&self.node, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
     }
 
+    /// Publishes the result of a write in `last_error`, and logs it if it differs from the previous
+    /// one.
     fn log(&self, error: Option<String>) {
         let notice = error.as_ref().map(|error| {
             format!(

@@ -170,6 +170,7 @@ pub(crate) fn from_events<K: Cached, S: Cache<K>>(
     receiver
 }
 
+/// Spawns a task that applies `events` to the reflector's cache until all receivers are dropped.
 pub(crate) fn reflect<K: Cached, S: Cache<K>>(
     mut reflector: Reflector<S>,
     events: impl Stream<Item = Result<Event<K::Object>, String>> + Send + 'static,
@@ -188,7 +189,7 @@ pub(crate) fn reflect<K: Cached, S: Cache<K>>(
     });
 }
 
-/// An endless stream of watch events.
+/// An endless stream of watch events. After an oversized response, it lists with smaller pages.
 pub(crate) fn events<O>(
     server: Access,
     api: impl Fn(Client) -> Api<O> + Send + Sync + 'static,
@@ -197,14 +198,14 @@ pub(crate) fn events<O>(
 where
     O: kube::Resource + Clone + DeserializeOwned + Debug + Send + 'static,
 {
-    let page = Arc::new(AtomicU32::new(PAGE_SIZE));
+    let page_size = Arc::new(AtomicU32::new(PAGE_SIZE));
     relist::watch(server, relist::Connection::Shared, move |client| {
-        let page = Arc::clone(&page);
-        let config = config.clone().page_size(page.load(Ordering::Relaxed));
+        let page_size = Arc::clone(&page_size);
+        let config = config.clone().page_size(page_size.load(Ordering::Relaxed));
 
         watcher(api(client), config).inspect(move |event| {
             if event.as_ref().is_err_and(ResponseTooLarge::has_caused) {
-                page.store(SMALL_PAGE_SIZE, Ordering::Relaxed);
+                page_size.store(SMALL_PAGE_SIZE, Ordering::Relaxed);
             }
         })
     })
@@ -248,6 +249,7 @@ impl<S> Reflector<S> {
         self.listed.is_some()
     }
 
+    /// Applies a watch event to the cache, and logs when the watch fails or recovers.
     pub(crate) fn handle<K: Cached>(&mut self, event: Result<Event<K::Object>, String>)
     where
         S: Cache<K>,
@@ -265,16 +267,18 @@ impl<S> Reflector<S> {
         };
 
         // `Init` precedes the list request, so it does not indicate recovery.
-        let begins = matches!(event, Event::Init);
-        if !begins && self.last_error.take().is_some() {
+        let starts_list = matches!(event, Event::Init);
+        if !starts_list && self.last_error.take().is_some() {
             info!("resumed watching {what}");
         }
 
-        let is_complete = matches!(event, Event::InitDone);
-        if self.known.send_if_modified(|known| apply::<K, S>(known, &mut self.listed, event)) {
+        let completes_list = matches!(event, Event::InitDone);
+        let has_changed =
+            self.known.send_if_modified(|known| apply::<K, S>(known, &mut self.listed, event));
+        if has_changed {
             self.registration.changed();
         }
-        if is_complete {
+        if completes_list {
             self.registration.listed();
         }
     }

@@ -98,7 +98,8 @@ impl<P: Protocol> Campaign<P> {
         Self { protocol, lease, fence, state, pending: None, until: Duration::ZERO }
     }
 
-    /// Runs until the elector is dropped, or for at most `grace` after it is stopped.
+    /// Feeds responses, watch events, control changes and timers to the protocol. Runs until the
+    /// elector is dropped, or for at most `grace` after it is stopped.
     pub(crate) async fn run(&mut self, mut controls: watch::Receiver<Control>, grace: Duration) {
         let mut leave_by = None;
         self.step(P::WAKE).await;
@@ -123,6 +124,8 @@ impl<P: Protocol> Campaign<P> {
                     }
                     let control = *controls.borrow_and_update();
                     if control.ends && leave_by.is_none() {
+                        // An owner that will restart leaves its shortened lease in place, without a
+                        // release.
                         if let Some(time) = control.restart_time
                             && self.keep_for(time).await
                         {
@@ -164,6 +167,8 @@ impl<P: Protocol> Campaign<P> {
         is_kept
     }
 
+    /// Passes an event to the protocol, executes its actions in order, and publishes the resulting
+    /// role.
     async fn step(&mut self, event: P::Event) {
         for action in self.protocol.step(self.fence.now(), event) {
             match action {

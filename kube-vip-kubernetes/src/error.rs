@@ -51,6 +51,8 @@ impl<K: Ord + Clone> LastErrors<K> {
         Self { failing: BTreeMap::new(), logged: LastError::default() }
     }
 
+    /// Notes how an attempt on one object has ended. Reports a new error, and a recovery only once
+    /// no object fails.
     pub(crate) fn record(
         &mut self,
         key: &K,

@@ -46,6 +46,8 @@ impl State {
         self.resource.is_none().then(|| error.clone())
     }
 
+    /// Why this watch's objects may be outdated: they are restored from saved state, or the watch
+    /// has failed for some time.
     fn staleness(&self, first_list_error: Option<&str>) -> Option<Stale> {
         if let Some((restored, _)) = self.restored {
             let error = first_list_error.unwrap_or("no list yet").to_owned();

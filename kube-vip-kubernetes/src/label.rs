@@ -59,6 +59,8 @@ struct Writer {
 }
 
 impl Writer {
+    /// Writes each change of the label and retries failures, until the last value is written and
+    /// the sender is gone.
     async fn run(mut self, mut updates: watch::Receiver<Option<IpAddr>>) {
         loop {
             let address = *updates.borrow_and_update();

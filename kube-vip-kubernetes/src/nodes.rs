@@ -143,6 +143,8 @@ impl Cached for Node {
                 peers.insert(key, text.clone());
             }
         }
+        // These flags are stored as keys of `peers`, because a new field would break struct
+        // literals.
         if lacks_network {
             peers.insert(WITHOUT_NETWORK, String::new());
         }

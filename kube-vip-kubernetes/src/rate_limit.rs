@@ -24,12 +24,12 @@ pub(crate) struct RateLimiter<K> {
     rate: Rate,
     /// When each bucket is full again. A missing key has a full bucket.
     full_at: HashMap<K, Instant>,
-    sweep: usize,
+    sweep_threshold: usize,
 }
 
 impl<K: Hash + Eq + Clone> RateLimiter<K> {
     pub(crate) fn new(rate: Rate) -> Self {
-        Self { rate, full_at: HashMap::new(), sweep: SWEEP_THRESHOLD }
+        Self { rate, full_at: HashMap::new(), sweep_threshold: SWEEP_THRESHOLD }
     }
 
     /// When the next token for `key` is available.
@@ -47,9 +47,10 @@ impl<K: Hash + Eq + Clone> RateLimiter<K> {
         let full_at = self.full_at.entry(key.clone()).or_insert(now);
         *full_at = (*full_at).max(now) + self.rate.refill;
 
-        if self.full_at.len() > self.sweep {
+        // Full buckets need no entry. Doubling the threshold keeps the sweeps rare.
+        if self.full_at.len() > self.sweep_threshold {
             self.full_at.retain(|_, full_at| *full_at > now);
-            self.sweep = SWEEP_THRESHOLD.max(2 * self.full_at.len());
+            self.sweep_threshold = SWEEP_THRESHOLD.max(2 * self.full_at.len());
         }
         next
     }

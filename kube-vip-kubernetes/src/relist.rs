@@ -73,6 +73,8 @@ where
     B: Fn(Client) -> S,
     S: Stream<Item = watcher::Result<T>> + Send + 'static,
 {
+    /// The next event, from a new watch if none is running. An error ends the watch, and adjusts
+    /// the backoff for its successor.
     async fn next(&mut self) -> Result<T, String> {
         let events = match &mut self.events {
             Some(events) => events,
@@ -100,8 +102,8 @@ where
     /// Waits for the backoff, and begins a watch with reloaded credentials.
     async fn restart(&mut self) -> Result<Events<T>, String> {
         // The time it took to detect a silent server counts towards the backoff.
-        let left = self.pause.saturating_sub(self.begun.elapsed());
-        sleep(left.max(self.pause.min(MIN_BACKOFF))).await;
+        let remaining_backoff = self.pause.saturating_sub(self.begun.elapsed());
+        sleep(remaining_backoff.max(self.pause.min(MIN_BACKOFF))).await;
         self.begun = Instant::now();
         self.pause = (self.pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
 

@@ -39,21 +39,22 @@ impl Requests {
 }
 
 impl Kind {
+    /// Derives the RBAC verb and resource from a request's method and path.
     pub(crate) fn of(method: &Method, uri: &Uri) -> Self {
         let path = uri.path().trim_matches('/');
         let parts: Vec<&str> = path.split('/').collect();
 
         // /api/v1/… and /apis/GROUP/VERSION/…
-        let below = match parts[..] {
-            ["api", _, ref below @ ..] | ["apis", _, _, ref below @ ..] => below,
+        let segments = match parts[..] {
+            ["api", _, ref segments @ ..] | ["apis", _, _, ref segments @ ..] => segments,
             _ => &[],
         };
-        let below = match below {
-            ["namespaces", _, below @ ..] if !below.is_empty() => below,
-            below => below,
+        let segments = match segments {
+            ["namespaces", _, segments @ ..] if !segments.is_empty() => segments,
+            segments => segments,
         };
 
-        let (resource, named) = match below {
+        let (resource, names_one_object) = match segments {
             [] => (uri.path().to_owned(), true),
             [resource] => ((*resource).to_owned(), false),
             [resource, _] => ((*resource).to_owned(), true),
@@ -66,7 +67,7 @@ impl Kind {
             Method::PATCH => "patch",
             Method::DELETE => "delete",
             _ if has_watch_parameter(uri) => "watch",
-            _ if named => "get",
+            _ if names_one_object => "get",
             _ => "list",
         };
         Self { verb, resource, status: None }

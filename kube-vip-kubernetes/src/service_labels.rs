@@ -82,6 +82,7 @@ struct Writer {
 }
 
 impl Writer {
+    /// Writes the labels after each change of the desired state, and retries failures.
     async fn run(mut self) {
         let mut last_error = LastError::default();
         // Only a complete list tells which labels belong to deleted Services.
@@ -104,9 +105,12 @@ impl Writer {
         }
     }
 
+    /// Updates this Node's labels, and removes from other Nodes those of the Services that this one
+    /// serves exclusively.
     async fn write(&mut self, managed: &Managed) -> kube::Result<()> {
         for (name, _) in provided(managed) {
-            if self.written.insert(name.clone()) && key(name).is_none() {
+            let is_new = self.written.insert(name.clone());
+            if is_new && key(name).is_none() {
                 warn!(
                     "no node label for Service {name}: NAME.NAMESPACE exceeds {MAX_NAME} characters"
                 );
@@ -115,6 +119,7 @@ impl Writer {
 
         let api: Api<Node> = Api::all(self.server.client().await?);
         let mut selection = ListParams::default();
+        // Only an exclusive Service can make another Node's label outdated.
         if !provided(managed).any(|(_, service)| service.exclusive) {
             selection = selection.fields(&format!("metadata.name={}", self.node));
         }
@@ -144,6 +149,7 @@ impl Writer {
         Ok(())
     }
 
+    /// The changes that bring this Node's `labels` to the desired state; `None` removes a label.
     fn own_changes(&self, labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
         let services = self.services.borrow();
         // Other Services belong to another instance of kube-vip.
@@ -154,6 +160,7 @@ impl Writer {
                 && services.as_ref().is_some_and(|services| !services.contains_key(&name));
             is_deleted || managed.contains_key(&name) || self.written.contains(&name)
         };
+        // Start by removing all of this agent's labels, set the wanted ones, and keep what differs.
         let ours = labels.keys().filter(|key| service(key).is_some_and(is_ours));
         let mut changes: Changes = ours.map(|key| (key.clone(), None)).collect();
 

@@ -85,6 +85,8 @@ impl Store {
         Ok(lease.annotations_mut().remove(key))
     }
 
+    /// Reads the Lease, applies `change` to its annotations and writes it back, until no conflict
+    /// occurs. Writes nothing if they stay the same.
     async fn swap(&mut self, change: impl Fn(&mut BTreeMap<String, String>)) -> kube::Result<()> {
         let LeaseName { namespace, name } = &self.name;
         let api = Api::<Lease>::namespaced(self.server.client().await?, namespace);
@@ -105,7 +107,9 @@ impl Store {
             } else {
                 api.create(&PostParams::default(), &lease).await
             };
-            if !matches!(&result, Err(kube::Error::Api(status)) if status.code == 409) {
+            let is_conflict =
+                matches!(&result, Err(kube::Error::Api(status)) if status.code == 409);
+            if !is_conflict {
                 return result.map(drop);
             }
         }

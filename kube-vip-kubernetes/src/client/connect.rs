@@ -67,6 +67,8 @@ pub(super) async fn connect_to(options: &ClientOptions, address: SocketAddr) -> 
     Some(config)
 }
 
+/// Loads the context's credentials, and points the configuration at the context's server, or at the
+/// local one in place of a VIP.
 async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, ConnectError> {
     let mut config = match context.credentials {
         Credentials::ServiceAccount => {
@@ -87,7 +89,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
         config.proxy_url = None;
     }
 
-    let (address, name) = match server {
+    let (address, tls_server_name) = match server {
         Server::AsTheySay => return Ok(config),
         Server::At(address) => (address, None),
         Server::Alias { port } if host_addresses(SERVER_NAME).await.is_ok() => {
@@ -100,7 +102,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
 
     let url = if address.contains("://") { address.clone() } else { format!("https://{address}") };
     config.cluster_url = url.parse().map_err(|_| ConnectError::Address(address))?;
-    config.tls_server_name = name;
+    config.tls_server_name = tls_server_name;
     Ok(config)
 }
 
@@ -118,6 +120,7 @@ async fn resolves_to_vip(options: &ClientOptions, config: &Config) -> bool {
         return true;
     }
 
+    // The server may be another name for the address of a VIP's DNS name.
     for name in &options.names {
         if resolve(name).await.iter().any(|ip| addresses.contains(ip)) {
             return true;

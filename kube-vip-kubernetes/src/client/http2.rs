@@ -50,7 +50,8 @@ impl Connector {
         Ok(Self { url, name, tls: Arc::new(tls).into() })
     }
 
-    /// Returns `None` if the server does not offer HTTP/2.
+    /// Opens a connection, and spawns the task that drives it until it closes or a ping goes
+    /// unanswered. Returns `None` if the server does not offer HTTP/2.
     pub(super) async fn connect(&self) -> Result<Option<Connection>, BoxError> {
         let name = self.name.as_deref().or(self.url.host()).unwrap_or_default();
         let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
@@ -74,13 +75,13 @@ impl Connector {
 
         let pings = connection.ping_pong().ok_or("failed to enable HTTP/2 pings")?;
         let timed_out = Arc::new(AtomicBool::new(false));
-        let flag = Arc::clone(&timed_out);
+        let timed_out_in_task = Arc::clone(&timed_out);
         tokio::spawn(async move {
             tokio::select! {
                 // After a stall of this process, read the reply before checking its deadline.
                 biased;
                 _ = &mut connection => {}
-                () = ping_until_silent(pings) => flag.store(true, Ordering::Release),
+                () = ping_until_silent(pings) => timed_out_in_task.store(true, Ordering::Release),
             }
         });
         Ok(Some(Connection { sender, timed_out }))
@@ -136,7 +137,7 @@ impl Connection {
                 sender.send_request(Request::from_parts(head, ()), body.is_empty())?;
             if !body.is_empty() {
                 // A server that rejects the request early resets the stream; the response has the reason.
-                let _ = stream.send_data(body, true);
+                let _ = stream.send_data(body, /* end_of_stream */ true);
             }
             response.await
         };

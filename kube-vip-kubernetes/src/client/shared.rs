@@ -28,6 +28,8 @@ struct Identity {
 }
 
 impl SharedSlot {
+    /// The newest connection slot if it has the same TLS identity and room for another client, or
+    /// else a new one.
     pub(super) fn join(&self, config: &Config) -> Arc<Slot> {
         let user = &config.auth_info;
         let file = user.client_certificate.as_ref().and_then(|path| fs::read(path).ok());

@@ -80,9 +80,11 @@ enum Protocol {
 }
 
 impl Transport {
+    /// Sends a request on the current channel. A failure or a server error retires that channel.
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response, BoxError> {
         let channel = with_timeout(timeouts::REQUEST, "connecting", self.channel()).await??;
 
+        // Unless `since` is cleared below, dropping this guard retires the channel.
         let mut pending = Pending { channel: &channel, since: Some(Instant::now()) };
         let response = match &channel.protocol {
             Protocol::Http2(connection) => self.send_http2(connection, request).await?,
@@ -106,6 +108,8 @@ impl Transport {
         task.join_next().await.ok_or("the task that connects has vanished")??
     }
 
+    /// A usable channel: this client's HTTP/1 pool if it has one, else the HTTP/2 connection, else
+    /// a new pool.
     async fn reuse_or_connect(&self) -> Result<Arc<Channel>, BoxError> {
         let began = Instant::now();
         let mut http1 = self.http1.lock().await;
@@ -125,7 +129,8 @@ impl Transport {
         Ok(Arc::clone(http1.insert(Channel::new(Protocol::Http1(client)))))
     }
 
-    /// Requests that wait for one attempt to connect share its result.
+    /// The slot's HTTP/2 channel, which is connected if necessary; `None` if the server lacks
+    /// HTTP/2. Requests that `began` before an attempt to connect ended share its result.
     async fn http2_channel(&self, began: Instant) -> Result<Option<Arc<Channel>>, ConnectFailed> {
         let mut last = self.slot.0.lock().await;
         if let Some(Attempt { result, ended }) = &*last {
@@ -167,6 +172,7 @@ impl Transport {
     }
 }
 
+/// Sends a request over HTTP/1, with timeouts that detect a silent server in place of pings.
 async fn send_http1(client: &Client, mut request: Request<Body>) -> Result<Response, BoxError> {
     // Renewals are a Lease watch's heartbeat. Restarting it on a slow server would hide them from the election.
     if is_watch(request.uri()) && request.uri().path().ends_with("/leases") {

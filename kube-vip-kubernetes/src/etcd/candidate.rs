@@ -197,6 +197,7 @@ impl Candidate {
         Term { epoch: self.epoch, until }
     }
 
+    /// The request that this host's session needs next; `None` if it is ineligible and has left.
     fn next_request(&mut self, now: Duration) -> Option<Request> {
         let Some(session) = &mut self.session else {
             return self.fit.then(|| Request::Grant(self.next_lease_id()));
@@ -224,6 +225,7 @@ impl Candidate {
         self.random >> 32
     }
 
+    /// Applies the answer to the request that was `sent` then, and schedules the next request.
     fn on_response(&mut self, sent: Duration, answer: Answer, now: Duration) {
         let entered = self.session.and_then(|session| session.entered);
         // By default, send the next request immediately.
@@ -255,21 +257,24 @@ impl Candidate {
         }
     }
 
+    /// Notes the election's oldest key. If this host succeeds an unfenced owner, it must wait a
+    /// whole lease first.
     fn observe_first_key(&mut self, first: Option<Entry>, now: Duration) {
         let before = std::mem::replace(&mut self.first, first);
-        let own = self.session.and_then(|session| session.entered);
-        let lowest = self.first.as_ref().map(|first| first.revision);
+        let own_revision = self.session.and_then(|session| session.entered);
+        let lowest_revision = self.first.as_ref().map(|first| first.revision);
 
-        if let Some(own) = own
-            && lowest.is_none_or(|lowest| lowest > own)
+        if let Some(own_revision) = own_revision
+            && lowest_revision.is_none_or(|lowest_revision| lowest_revision > own_revision)
             && let Some(session) = &mut self.session
         {
             // Our key was deleted externally.
             session.entered = None;
         }
 
-        let unfenced = before.is_some_and(|before| !before.fenced && before.name != self.name);
-        if self.is_first() && unfenced {
+        let follows_unfenced_owner =
+            before.is_some_and(|before| !before.fenced && before.name != self.name);
+        if self.is_first() && follows_unfenced_owner {
             self.free = now + self.timing.lease;
         }
     }

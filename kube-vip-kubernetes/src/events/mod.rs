@@ -192,6 +192,7 @@ impl Writer {
         }
     }
 
+    /// Creates an event, or counts it as a repeat in the series of an equal one.
     async fn write(&mut self, event: &Event) -> kube::Result<()> {
         let api: Api<Object> = Api::namespaced(self.server.client().await?, event.namespace());
         let now = Timestamp::now();
@@ -199,6 +200,7 @@ impl Writer {
 
         if let Some(known) = self.series.get_mut(event) {
             known.seen = now;
+            // Frequent repeats are only counted, and written with a later one.
             if known.count >= SERIES_BURST && now.duration_since(known.written) < SERIES_INTERVAL {
                 known.count += 1;
                 return Ok(());
@@ -293,6 +295,7 @@ fn truncate(text: &str, max_bytes: usize) -> &str {
     &text[..text.floor_char_boundary(max_bytes)]
 }
 
+/// The API object for an event that `node` reports.
 fn object(node: &str, event: &Event, now: Timestamp) -> Object {
     let (kind, name, uid) = match &event.about {
         // Use the name as the UID, as the kubelet does and `kubectl describe node` expects.

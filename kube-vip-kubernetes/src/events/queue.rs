@@ -55,7 +55,8 @@ impl Queue {
         self.ended = true;
     }
 
-    /// Returns false if the namespace's queue is full.
+    /// Queues an event, or holds it back if its kind is over the rate limit; a held event is
+    /// replaced by a newer one. Returns false if the namespace's queue is full.
     pub(super) fn put(&mut self, event: Event, now: Instant) -> bool {
         let kind = (event.about.clone(), event.reason);
         if let Some((_, held)) = self.held.get_mut(&kind) {
@@ -68,9 +69,9 @@ impl Queue {
             return false;
         }
 
-        let at = self.limiter.take(&kind, now);
-        if at > now {
-            self.held.insert(kind, (at, event));
+        let due = self.limiter.take(&kind, now);
+        if due > now {
+            self.held.insert(kind, (due, event));
         } else {
             self.add(event);
         }
@@ -90,8 +91,8 @@ impl Queue {
             self.add(event);
         }
 
-        let after = (Bound::Excluded(self.last.as_str()), Bound::Unbounded);
-        let next = self.waiting.range::<str, _>(after).next().or(self.waiting.iter().next());
+        let after_last = (Bound::Excluded(self.last.as_str()), Bound::Unbounded);
+        let next = self.waiting.range::<str, _>(after_last).next().or(self.waiting.iter().next());
         self.last = next.map(|(namespace, _)| namespace.clone()).unwrap_or_default();
 
         let event = self.waiting.get_mut(&self.last).and_then(VecDeque::pop_front);

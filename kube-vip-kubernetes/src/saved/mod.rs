@@ -105,7 +105,8 @@ impl SavedState {
     /// of them is unusable or this is not the first call.
     pub async fn restore(&self) -> bool {
         let Some(shared) = &self.0 else { return false };
-        if shared.is_restore_attempted.swap(true, Ordering::Relaxed) {
+        let was_attempted = shared.is_restore_attempted.swap(true, Ordering::Relaxed);
+        if was_attempted {
             return false;
         }
 
@@ -191,9 +192,10 @@ impl Shared {
         result.is_ok()
     }
 
+    /// Reads and decodes all parts, and publishes them only if every one is usable.
     fn restore_blocking(&self, parts: &[Arc<dyn AnyPart>]) -> Result<(), String> {
         let mut decoded = Vec::new();
-        let mut newest = Duration::MAX;
+        let mut newest_age = Duration::MAX;
         for part in parts {
             let name = &part.spec().name;
             let (content, age) = self.storage.read(name)?;
@@ -202,11 +204,11 @@ impl Shared {
                 part.decode(&content).map_err(|_| format!("part {name} has invalid content"))?;
             decoded.push(publish);
             // Only changes are saved, so the newest part tells when the state was last known to be current.
-            newest = newest.min(age);
+            newest_age = newest_age.min(age);
         }
 
         for publish in decoded {
-            publish(&self.freshness, newest);
+            publish(&self.freshness, newest_age);
         }
         Ok(())
     }

@@ -22,14 +22,16 @@ const BURST: Duration = Duration::from_secs(10);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Saves the changed parts after each change, with pauses that bound the time spent writing, until
+/// saving is closed.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut is_failing = false;
-    let mut has_answer = false;
-    let mut paid_at = Instant::now();
+    let mut has_api_answered = false;
+    let mut pauses_end = Instant::now();
 
     loop {
-        if !has_answer && shared.requests.has_succeeded() {
-            has_answer = true;
+        if !has_api_answered && shared.requests.has_succeeded() {
+            has_api_answered = true;
             mark_empty_parts_dirty(&shared);
         }
 
@@ -50,9 +52,10 @@ pub(super) async fn run(shared: Arc<Shared>) {
         if is_failing {
             sleep(pause.max(RETRY_INTERVAL)).await;
         } else {
+            // Pauses add up, and only the part beyond `BURST` is waited for.
             let now = Instant::now();
-            paid_at = paid_at.max(now) + pause;
-            sleep((paid_at - now).saturating_sub(BURST)).await;
+            pauses_end = pauses_end.max(now) + pause;
+            sleep((pauses_end - now).saturating_sub(BURST)).await;
 
             shared.changed.notified().await;
             sleep(BATCH_DELAY).await;

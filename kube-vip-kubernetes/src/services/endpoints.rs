@@ -94,6 +94,7 @@ impl Slice {
         if self.is_unready() {
             return Some(Arc::default());
         }
+        // The stored backends have the first port, and can be shared if this is that port.
         if self.backends.first().is_none_or(|backend| backend.port == port) {
             return Some(Arc::clone(&self.backends));
         }
@@ -110,7 +111,8 @@ impl Slice {
         Self { name: self.name.clone(), lacks: Some(lacks), ..Self::default() }
     }
 
-    /// Drops the ports that are not in `asked`. Returns true if none was dropped.
+    /// Drops the ports that are not in `asked`, and gives the backends the first remaining port.
+    /// Returns true if none was dropped.
     pub(super) fn retain_ports(&mut self, asked: &[Port]) -> bool {
         let asked: HashSet<_> = asked.iter().map(key).collect();
         if self.ports.iter().all(|port| asked.contains(&key(port))) {
@@ -157,6 +159,7 @@ fn ports_and_backends(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend
         }
     }
 
+    // Unready endpoints are kept only if no endpoint serves.
     if !backends.iter().all(Backend::is_unready) {
         backends.retain(|backend| !backend.is_unready());
     }
@@ -184,6 +187,7 @@ fn endpoint(
     let node = object.node_name.as_deref().and_then(|name| Symbol::heard(name, namespace));
     // Unwrap IPv4-mapped IPv6 addresses.
     let address = address.to_canonical();
+    // Port 0 marks an endpoint that does not serve.
     let port = if ready || drains { port } else { 0 };
     Ok(Some(Backend { address, port, weight: u16::from(ready), node }))
 }

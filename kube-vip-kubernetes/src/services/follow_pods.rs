@@ -22,7 +22,8 @@ pub enum FollowError {
     Request(#[from] kube::Error),
 }
 
-/// Returns whether the annotation is new. `scope` is the namespace to which the agents are confined.
+/// Sets the annotation on a Service if the agents may use Leases, and returns whether it is new.
+/// `scope` is the namespace to which the agents are confined.
 ///
 /// # Errors
 /// Nobody could hold the Lease, the user has ruled it out, or a request fails.

@@ -109,6 +109,8 @@ impl Slices {
                 *known = Arc::new(slice);
             }
             None => {
+                // A deletion gives only the slice's name, so remember a Service that cannot be
+                // derived from it.
                 if !possible_service_names(&slice.name).any(|name| *name == *service.name) {
                     let name = Name { name: (*slice.name).into(), ..service.clone() };
                     self.misnamed.insert(name, service.clone());
@@ -180,22 +182,25 @@ impl Slices {
     /// Trims a slice to its Service's ports, and applies the cache limits.
     fn trim(&self, name: &Name, service: Option<&Service>, mut slice: Slice) -> Slice {
         let Some(service) = service else { return slice.placeholder(Omission::Unasked(None)) };
-        if slice.lacks.is_none() && !slice.retain_ports(&service.ports) {
-            slice.lacks = Some(Omission::Unasked(Some(digest(&service.ports))));
+        if slice.lacks.is_none() {
+            let has_kept_all_ports = slice.retain_ports(&service.ports);
+            if !has_kept_all_ports {
+                slice.lacks = Some(Omission::Unasked(Some(digest(&service.ports))));
+            }
         }
 
-        let mut amount = self.amount(&name.namespace);
+        let mut other_entries = self.amount(&name.namespace);
         let mut other_slices = 0;
         for known in self.of(name) {
             if known.name == slice.name {
-                amount -= known.size();
+                other_entries -= known.size();
             } else if known.lacks != Some(Omission::Room) {
                 other_slices += 1;
             }
         }
 
-        let fits =
-            amount + slice.size() <= MAX_NAMESPACE_ENTRIES && other_slices < MAX_SLICES_PER_SERVICE;
+        let fits = other_entries + slice.size() <= MAX_NAMESPACE_ENTRIES
+            && other_slices < MAX_SLICES_PER_SERVICE;
         if fits { slice } else { slice.placeholder(Omission::Room) }
     }
 
@@ -231,6 +236,8 @@ impl Slices {
         incomplete
     }
 
+    /// Whether the Service's slices were trimmed for other ports than it has now or, with `retry`,
+    /// exceeded a limit and may fit now.
     fn needs_relist(&self, name: &Name, service: &Service, retry: bool) -> bool {
         self.of(name).iter().any(|slice| match &slice.lacks {
             Some(Omission::Unasked(ports)) => *ports != Some(digest(&service.ports)),

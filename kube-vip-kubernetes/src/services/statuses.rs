@@ -111,12 +111,12 @@ struct Writer<W> {
 struct Compared<W> {
     wanted: CowMap<Name, W>,
     services: Services,
-    wrong: BTreeSet<Name>,
+    outdated: BTreeSet<Name>,
 }
 
 impl<W> Default for Compared<W> {
     fn default() -> Self {
-        Self { wanted: CowMap::new(), services: Services::new(), wrong: BTreeSet::new() }
+        Self { wanted: CowMap::new(), services: Services::new(), outdated: BTreeSet::new() }
     }
 }
 
@@ -130,9 +130,9 @@ impl<W: Wanted> Compared<W> {
                 && let Some(service) = services.get(name)
                 && !is_up_to_date(service, wanted, is_record)
             {
-                self.wrong.insert(name.clone());
+                self.outdated.insert(name.clone());
             } else {
-                self.wrong.remove(name);
+                self.outdated.remove(name);
             }
         }
 
@@ -142,20 +142,24 @@ impl<W: Wanted> Compared<W> {
 }
 
 impl<W: Wanted> Writer<W> {
+    /// Writes the statuses that differ from the desired ones in batches, and then waits for a
+    /// change or the next retry.
     async fn run(mut self, mut updates: watch::Receiver<CowMap<Name, W>>) {
-        let mut many_since = None;
+        let mut backlog_since = None;
         loop {
-            let (due, later, contested) = self.due(&updates.borrow_and_update());
+            let (due, rate_limit_ends, contested) = self.due(&updates.borrow_and_update());
             self.report(contested).await;
 
+            // A larger backlog indicates a failover, whose Lease writes must go first.
             if due.len() <= MAX_CONCURRENT_WRITES {
-                many_since = None;
+                backlog_since = None;
             } else {
                 // Drop the snapshot, which would keep the old version of every updated Service in memory.
                 self.compared = Compared::default();
-                let settled = *many_since.get_or_insert_with(Instant::now) + FAILOVER_DELAY;
-                if Instant::now() < settled {
-                    sleep_until(settled).await;
+                let failover_settled =
+                    *backlog_since.get_or_insert_with(Instant::now) + FAILOVER_DELAY;
+                if Instant::now() < failover_settled {
+                    sleep_until(failover_settled).await;
                     continue;
                 }
             }
@@ -172,11 +176,11 @@ impl<W: Wanted> Writer<W> {
                 self.server.renew();
             }
 
-            let again = self.next_retry().into_iter().chain(later).min();
+            let next_attempt = self.next_retry().into_iter().chain(rate_limit_ends).min();
             tokio::select! {
                 changed = updates.changed() => if changed.is_err() { return },
                 Ok(()) = self.services.changed() => {}
-                () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => {}
+                () = sleep_until(next_attempt.unwrap_or_else(Instant::now)), if next_attempt.is_some() => {}
             }
         }
     }
@@ -195,20 +199,21 @@ impl<W: Wanted> Writer<W> {
     fn due(&mut self, wanted: &CowMap<Name, W>) -> (Vec<W>, Option<Instant>, Contested) {
         let services = self.services.borrow_and_update().clone();
         self.compared.update(wanted, services.unwrap_or_default(), self.is_record);
-        let Compared { services, wrong, .. } = &self.compared;
+        let Compared { services, outdated, .. } = &self.compared;
         self.tried
-            .retain(|name, (tried, _)| wanted.get(name) == Some(tried) && wrong.contains(name));
-        self.errors.retain(|name| wrong.contains(name));
+            .retain(|name, (tried, _)| wanted.get(name) == Some(tried) && outdated.contains(name));
+        self.errors.retain(|name| outdated.contains(name));
 
         let now = Instant::now();
         let mut due = Vec::new();
-        let mut later: Option<Instant> = None;
+        let mut rate_limit_ends: Option<Instant> = None;
         let mut contested = Contested::new();
-        for wanted in wrong.iter().filter_map(|name| wanted.get(name)) {
+        for wanted in outdated.iter().filter_map(|name| wanted.get(name)) {
             let name = wanted.name();
-            let next = self.limiter.next(name, now);
-            if next > now {
-                later = Some(later.map_or(next, |earliest| earliest.min(next)));
+            let allowed_at = self.limiter.next(name, now);
+            if allowed_at > now {
+                rate_limit_ends =
+                    Some(rate_limit_ends.map_or(allowed_at, |earliest| earliest.min(allowed_at)));
                 if let Some(service) = services.get(name) {
                     contested.insert(name.clone(), Arc::clone(&service.uid));
                 }
@@ -216,7 +221,7 @@ impl<W: Wanted> Writer<W> {
                 due.push(wanted.clone());
             }
         }
-        (due, later, contested)
+        (due, rate_limit_ends, contested)
     }
 
     async fn report(&mut self, contested: Contested) {
@@ -229,6 +234,8 @@ impl<W: Wanted> Writer<W> {
         }
     }
 
+    /// Writes a batch of statuses concurrently. Each write that does not fail counts against its
+    /// Service's rate limit.
     async fn write(&mut self, due: &[W]) {
         // Record the attempt first, so that a failure to create the client is retried too.
         let now = Instant::now();
@@ -281,14 +288,15 @@ fn annotations(wanted: &impl Wanted) -> impl Iterator<Item = (&'static str, Opti
     wanted.annotations().into_iter().chain(host)
 }
 
-/// Returns whether an annotation has changed.
+/// Sets the desired annotations on the object, and returns whether any has changed.
 fn annotate(object: &mut FullService, wanted: &impl Wanted) -> bool {
     let all = object.metadata.annotations.get_or_insert_default();
 
     let mut is_changed = false;
     for (name, value) in annotations(wanted) {
         let key = format!("kube-vip.io/{name}");
-        is_changed |= all.remove(&key) != value;
+        let previous = all.remove(&key);
+        is_changed |= previous != value;
         if let Some(value) = value {
             all.insert(key, value);
         }
@@ -312,7 +320,8 @@ async fn write_with_retries(
     write(client.clone(), wanted, is_record).await
 }
 
-/// Uses `update`, because Go kube-vip's RBAC rules do not grant `patch`. Unknown fields are preserved.
+/// Writes a Service's annotations and, unless the allocator owns it, its load balancer status. Uses
+/// `update`, because Go kube-vip's RBAC rules do not grant `patch`. Unknown fields are preserved.
 async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::Result<()> {
     let name = wanted.name();
     let api: Api<FullService> = Api::namespaced(client, &name.namespace);
@@ -324,8 +333,9 @@ async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::R
     }
 
     annotate(&mut object, wanted);
-    let own = object.annotations().get("kube-vip.io/loadbalancerIPs");
-    if !is_record || own.is_some_and(|text| !text.trim().is_empty()) {
+    let own_addresses = object.annotations().get("kube-vip.io/loadbalancerIPs");
+    let has_own_addresses = own_addresses.is_some_and(|text| !text.trim().is_empty());
+    if !is_record || has_own_addresses {
         let ingress: Vec<Value> = wanted
             .ingress()
             .iter()
@@ -338,7 +348,8 @@ async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::R
     // A status update also writes annotations (k8s.io/kubernetes, pkg/registry/core/service/strategy.go,
     // `serviceStatusStrategy`). Fall back to a regular update if the server ignores them.
     let mut object = api.replace_status(&name.name, &PostParams::default(), &object).await?;
-    if annotate(&mut object, wanted) {
+    let were_annotations_ignored = annotate(&mut object, wanted);
+    if were_annotations_ignored {
         api.replace(&name.name, &PostParams::default(), &object).await?;
     }
     Ok(())

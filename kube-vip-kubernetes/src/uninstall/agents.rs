@@ -39,6 +39,7 @@ impl Identity {
         Self { instance: instance.to_owned(), role }
     }
 
+    /// Derives an agent's role and instance name from its container's settings and liveness probe.
     pub(super) fn from_container(container: &Value) -> Self {
         let probed = probed_instance(container);
         let has_services = is_enabled(container, "svc_enable", "services")
@@ -50,10 +51,10 @@ impl Identity {
             None => Self::from_instance(CONTROL_PLANE_INSTANCE),
         };
 
-        let given = probed
+        let explicit_instance = probed
             .or_else(|| setting(container, "instance_name", "instanceName"))
             .or_else(|| setting(container, "INSTANCE_NAME", "instanceName"));
-        if let Some(name) = given {
+        if let Some(name) = explicit_instance {
             // As in the names of the agent's files.
             identity.instance =
                 name.to_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");

@@ -109,6 +109,8 @@ impl Cluster {
         if_found(self.send(format!("delete {path}/{name}"), request).await).map(drop)
     }
 
+    /// Sends a request, and retries temporary failures for [`RETRY_PERIOD`]. `operation` describes
+    /// it in errors.
     async fn send(
         &self,
         operation: String,

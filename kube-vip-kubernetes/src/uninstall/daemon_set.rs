@@ -77,7 +77,8 @@ impl DaemonSet {
         is_enabled(&self.container, "cp_enable", "controlplane") != Some(false)
     }
 
-    /// Go kube-vip's manifests also work with our image, so only the program can tell which one it is.
+    /// Checks that the agents' image is ours, by running `cleanup --help` in a Pod unless the liveness
+    /// probe shows it. Go kube-vip's manifests also work with our image.
     ///
     /// # Errors
     ///
@@ -134,16 +135,16 @@ impl DaemonSet {
     /// The Pods cannot be created.
     pub async fn start_standby_pods(&self, deadline: Instant) -> Result<Vec<String>> {
         let pods = self.pods();
-        let mut others = Agent::list(&self.cluster).await?;
-        others.retain(|agent| agent.shares_instance_with(&self.target));
+        let mut sharing_agents = Agent::list(&self.cluster).await?;
+        sharing_agents.retain(|agent| agent.shares_instance_with(&self.target));
 
         let mut started = Vec::new();
-        let mut missing = Vec::new();
+        let mut nodes_without_pod = Vec::new();
         for node in nodes::list(&self.cluster, &self.target).await? {
             let name = name_of(&node).to_owned();
             if !nodes::is_reachable(&node) {
-                missing.push(name);
-            } else if others.iter().all(|agent| agent.node() != name) {
+                nodes_without_pod.push(name);
+            } else if sharing_agents.iter().all(|agent| agent.node() != name) {
                 let pod = pods.create(&self.standby_pod(&name)).await?;
                 started.push((name, pod));
             }
@@ -151,24 +152,24 @@ impl DaemonSet {
 
         while Instant::now() < deadline {
             let states = pods.states().await?;
-            if !started
+            let has_pending_pod = started
                 .iter()
-                .any(|(_, pod)| matches!(states.get(pod), Some(State::Pending { .. })))
-            {
+                .any(|(_, pod)| matches!(states.get(pod), Some(State::Pending { .. })));
+            if !has_pending_pod {
                 break;
             }
             sleep(POLL_INTERVAL).await;
         }
 
-        // An image without the flag runs for a moment too.
+        // An image that rejects `--standby` also runs for a moment, so wait for it to exit.
         sleep(STATUS_DELAY).await;
         let states = pods.states().await?;
         for (node, pod) in started {
             if !matches!(states.get(&pod), Some(State::Running)) {
-                missing.push(node);
+                nodes_without_pod.push(node);
             }
         }
-        Ok(missing)
+        Ok(nodes_without_pod)
     }
 
     /// Deletes it, and waits until it is gone or the deadline has passed. Its Pods stop afterwards.

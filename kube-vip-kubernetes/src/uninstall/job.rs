@@ -34,6 +34,7 @@ pub fn job(
         arguments.push(format!("--image-pull-secret={secret}"));
     }
 
+    // The DaemonSet's name is cut so that the result fits in 63 characters.
     let name = format!("{daemon_set:.53}-uninstall");
     let pod = json!({
         "containers": [{
@@ -64,7 +65,7 @@ pub fn job(
         ],
     });
 
-    // With a time to live, Flux would create it again and again.
+    // The Job has no time to live, because Flux would create it again after each expiry.
     let mut documents = permissions(namespace, &name);
     documents.push(json!({
         "apiVersion": "batch/v1",
@@ -75,6 +76,7 @@ pub fn job(
     documents
 }
 
+/// The Job's ServiceAccount, and its Role and ClusterRole with their bindings.
 fn permissions(namespace: &str, name: &str) -> Vec<Value> {
     let local = json!({ "name": name, "namespace": namespace });
     let local_rules = vec![

@@ -14,6 +14,8 @@ use crate::annotation::PEER;
 
 const COORDINATION: &str = "/apis/coordination.k8s.io/v1";
 
+/// Deletes the target's peer annotations and Leases, except those that other agents still use.
+/// Returns a line about each Lease.
 pub(super) async fn remove(
     cluster: &Cluster,
     target: &Target,
@@ -24,7 +26,7 @@ pub(super) async fn remove(
         Role::Services => Some(Installation::default()),
         Role::Installation(name) => match Installation::new(name) {
             Ok(installation) => Some(installation),
-            // It was only the name of an instance.
+            // An invalid installation name was only an instance's, which has no objects of its own.
             Err(_) => return Ok(Vec::new()),
         },
     };
@@ -34,18 +36,18 @@ pub(super) async fn remove(
         return Err(UninstallError::Installed);
     }
 
-    let shared = nodes_of_other_agents(target, &agents, outcomes);
+    let shared_nodes = nodes_of_other_agents(target, &agents, outcomes);
     let key = installation.as_ref().map_or(PEER.to_owned(), Installation::peer_annotation);
-    let change = json!({ "metadata": { "annotations": { &key: null } } });
+    let remove_annotation = json!({ "metadata": { "annotations": { &key: null } } });
     for node in cluster.list(NODES, ListParams::default()).await? {
         let name = name_of(&node);
-        if node["metadata"]["annotations"].get(&key).is_some() && !shared.contains(&name) {
-            cluster.merge(NODES, name, &change).await?;
+        if node["metadata"]["annotations"].get(&key).is_some() && !shared_nodes.contains(&name) {
+            cluster.merge(NODES, name, &remove_annotation).await?;
         }
     }
 
     let Some(installation) = installation else { return Ok(Vec::new()) };
-    remove_leases(cluster, &installation, shared.first().copied()).await
+    remove_leases(cluster, &installation, shared_nodes.first().copied()).await
 }
 
 /// The nodes where other agents of ours may have the target's role.
@@ -62,7 +64,7 @@ fn nodes_of_other_agents<'a>(
     }
 
     for agent in agents {
-        // One of ours would have held the instance's lock.
+        // An agent of ours would have held the instance's lock and prevented the cleanup.
         let is_go = !agent.is_ours
             && agent.identity.instance == target.instance()
             && outcomes.get(agent.node()) == Some(&Outcome::Cleaned);
@@ -73,12 +75,14 @@ fn nodes_of_other_agents<'a>(
     nodes
 }
 
+/// Deletes the installation's Leases, unless another agent on `shared_node` needs them or they
+/// record external state. Returns a line about each.
 async fn remove_leases(
     cluster: &Cluster,
     installation: &Installation,
     shared_node: Option<&str>,
 ) -> Result<Vec<String>> {
-    // Settings choose their namespaces, and those may be gone.
+    // The settings that chose the Leases' namespaces may be gone, so search all but the kubelets'.
     let selection = ListParams::default().fields("metadata.namespace!=kube-node-lease");
     let mut leases = cluster.list(&format!("{COORDINATION}/leases"), selection).await?;
     leases.retain(|lease| owns_lease(installation, name_of(lease)));

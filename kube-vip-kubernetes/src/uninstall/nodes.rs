@@ -52,6 +52,8 @@ pub(super) fn is_reachable(node: &Value) -> bool {
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "Unknown")
 }
 
+/// Runs a cleanup Pod on every node, with retries, until all have finished or the deadline has
+/// passed. Fails if the DaemonSet exists again.
 pub(super) async fn clean(pods: &Pods<'_>, deadline: Instant) -> Result<Outcomes> {
     let mut cleanups: Vec<_> =
         list(pods.cluster, pods.target).await?.iter().map(Cleanup::new).collect();
@@ -111,6 +113,8 @@ impl Cleanup {
         !self.is_finished && self.pod.is_none()
     }
 
+    /// Creates this node's cleanup Pod, unless the target's agent still runs there or another agent
+    /// uses the same instance.
     async fn start(&mut self, pods: &Pods<'_>, agents: &[Agent], deadline: Instant) -> Result<()> {
         let agents: Vec<_> = agents.iter().filter(|agent| agent.node() == self.node).collect();
         if let Some(own) = agents.iter().find(|agent| agent.belongs_to(pods.target)) {
@@ -130,7 +134,7 @@ impl Cleanup {
         self.attempts += 1;
         let mut pod = pods.expiring(&self.node, now.as_second() + START_SECONDS * self.attempts);
 
-        // For images that ignore the expiry.
+        // The kubelet's deadline stops images that ignore the expiry.
         let remaining = deadline.saturating_duration_since(Instant::now());
         pod["spec"]["activeDeadlineSeconds"] = json!(remaining.as_secs().clamp(1, 3600));
 
@@ -142,6 +146,8 @@ impl Cleanup {
         Ok(())
     }
 
+    /// Updates the outcome from the state of this node's Pod. An unfinished Pod counts as failed,
+    /// in case the time runs out.
     fn observe(&mut self, states: &BTreeMap<String, State>) {
         let Some(pod) = &self.pod else { return };
         match states.get(pod) {

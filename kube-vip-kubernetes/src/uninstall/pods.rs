@@ -28,6 +28,7 @@ pub(super) struct Pods<'a> {
 }
 
 impl Pods<'_> {
+    /// A Pod on `node` that runs `kube-vip cleanup` with `flags`, and is deleted with the owner.
     pub(super) fn manifest(&self, node: &str, flags: &[&str]) -> Value {
         let uid = &self.owner["metadata"]["uid"];
         let mut pod = self.target.template.clone();

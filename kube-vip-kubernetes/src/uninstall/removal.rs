@@ -30,7 +30,7 @@ impl<'a> Removal<'a> {
     pub async fn begin(cluster: &'a Cluster, targets: &[Target]) -> Result<Self> {
         let target = targets.first().ok_or(UninstallError::UnknownInstance)?;
 
-        // Fail while the agents still run.
+        // A bad node selector or a refused Pod must fail now, while the agents still run.
         nodes::list(cluster, target).await?;
         let mut pod = target.template.clone();
         pod["metadata"]["generateName"] = json!(target.record_name());

@@ -67,9 +67,11 @@ impl Target {
         default_image: &str,
         overrides: &Overrides,
     ) -> Result<Vec<Self>> {
-        let agent = usual_agent(default_image);
-        let mut target = Self::new(namespace, name, &agent, &agent["spec"]["containers"][0]);
+        let agent_template = usual_agent(default_image);
+        let mut target =
+            Self::new(namespace, name, &agent_template, &agent_template["spec"]["containers"][0]);
 
+        // An earlier run's record knows the real template and identities.
         let mut identities = None;
         if let Some(record) = cluster.get(&target.records(), &target.record_name()).await?
             && let Some(recorded) = record["metadata"]["annotations"][IDENTITY].as_str()
@@ -208,11 +210,13 @@ fn usual_agent(image: &str) -> Value {
     })
 }
 
-/// Has the agents' image and privileges, but not their account and settings, which may be deleted by now.
+/// The template of the cleanup Pods. It has the agents' image and privileges, but not their account
+/// and settings, which may be deleted by now.
 fn cleanup_template(agent: &Value, container: &Value) -> Value {
     let run_dir_variable = named(&container["env"], "KUBE_VIP_RUN_DIR");
     let run_dir = run_dir_variable.map_or(RUN_DIR, |variable| text(&variable["value"]));
 
+    // Keep only the mounts that contain the BPF file system or the run directory.
     let mut mounts = Vec::new();
     let mut volumes = Vec::new();
     for mount in items(&container["volumeMounts"]) {

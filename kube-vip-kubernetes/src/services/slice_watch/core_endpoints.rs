@@ -125,6 +125,8 @@ impl Converter {
         }
     }
 
+    /// Turns the object's slices into events with `apply`, followed by deletions of the slices that
+    /// it no longer has.
     fn replace(
         &mut self,
         object: Endpoints,

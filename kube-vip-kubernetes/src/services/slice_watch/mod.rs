@@ -55,6 +55,8 @@ pub fn follow_slices(
     receiver
 }
 
+/// Applies slice events to the cache, and lists a Service's slices again when the cached ones lack
+/// what it needs.
 async fn run(
     server: Access,
     namespace: Option<String>,
@@ -80,25 +82,27 @@ async fn run(
     let mut paused_until = Instant::now();
 
     loop {
-        let is_listed = !reflector.is_listing();
-        let may_compare = is_listed && Instant::now() >= paused_until;
+        let is_list_complete = !reflector.is_listing();
+        let may_compare = is_list_complete && Instant::now() >= paused_until;
         let next_relist = relists.due.values().min().copied();
 
-        let retry = tokio::select! {
+        // Arms that yield a value go on to compare Services and slices; `true` also retries the
+        // slices that exceeded a cache limit.
+        let retries_over_limit = tokio::select! {
             () = reflector.known.closed() => return,
             event = events.next() => {
                 let Some(event) = event else { return };
                 reflector.handle::<Labelled>(event.map(|event| with_service(event, &services)));
                 continue;
             }
-            () = sleep_until(paused_until), if is_listed && !may_compare => continue,
+            () = sleep_until(paused_until), if is_list_complete && !may_compare => continue,
             changed = services.changed(), if may_compare => match changed {
                 Ok(()) => false,
                 Err(_) => return,
             },
-            _ = capacity_retry.tick(), if is_listed => true,
+            _ = capacity_retry.tick(), if is_list_complete => true,
             () = sleep_until(next_relist.unwrap_or_else(Instant::now)),
-                if is_listed && next_relist.is_some() =>
+                if is_list_complete && next_relist.is_some() =>
             {
                 for slice in list(&source, &mut server, &mut relists.due).await {
                     reflector.handle::<Labelled>(Ok(with_service(Event::Apply(slice), &services)));
@@ -108,7 +112,7 @@ async fn run(
         };
 
         let started = Instant::now();
-        let incomplete = relists.compare(&mut services, &reflector, retry);
+        let incomplete = relists.compare(&mut services, &reflector, retries_over_limit);
         let now = Instant::now();
         paused_until = now + (now - started) * PAUSE_FACTOR;
         relists.schedule(incomplete, now);
@@ -140,6 +144,7 @@ impl Relists {
 
         // Lock order: Services before slices.
         let services = services.borrow_and_update();
+        // The closure always returns false: freeing unused slices need not wake the readers.
         reflector.known.send_if_modified(|slices| {
             let (Some(slices), Some(services)) = (slices, &*services) else { return false };
 
@@ -148,7 +153,9 @@ impl Relists {
                 _ => None,
             };
             incomplete = match changed {
-                Some(names) => slices.services_to_relist_among(&names, services, false),
+                Some(names) => {
+                    slices.services_to_relist_among(&names, services, /* retry */ false)
+                }
                 None => slices.services_to_relist(services, retry),
             };
             self.compared = Some((services.clone(), slices.changes()));
@@ -193,7 +200,8 @@ fn with_service(
     event
 }
 
-/// Lists the slices of some of the Services that are due.
+/// Lists the slices of a batch of the Services that are due, and removes those from `due`. If any
+/// request fails, the whole batch is rescheduled and nothing is returned.
 async fn list(
     source: &Source,
     server: &mut LazyClient,

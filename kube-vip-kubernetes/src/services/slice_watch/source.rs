@@ -42,7 +42,8 @@ impl Source {
         Arc::new(Self { namespace, ..Self::default() })
     }
 
-    /// Starts a watch, which is valid until its first error.
+    /// Starts a watch of EndpointSlices that falls back to Endpoints while RBAC forbids them. It is
+    /// valid until its first error.
     pub(super) fn watch(self: Arc<Self>, client: Client) -> impl Stream<Item = SliceEvent> + Send {
         let source = Arc::clone(&self);
         let slices = watcher(self.api(&client), self.config());
@@ -77,7 +78,8 @@ impl Source {
         let slices: Api<EndpointSlice> = self.api(&client);
 
         // A starting API server refuses everything for a moment, so ask for slices again once it allows Endpoints.
-        if !can_list(&endpoints).await || can_list(&slices).await {
+        let allows_only_endpoints = can_list(&endpoints).await && !can_list(&slices).await;
+        if !allows_only_endpoints {
             return stream::iter([Err(watcher::Error::InitialListFailed(refusal))]).boxed();
         }
         self.set_reads_endpoints(true);
