@@ -39,16 +39,18 @@ impl FlowCache {
         let is_stopped = lock(&self.is_stopped);
         let mut seeds = self.seeds()?;
 
+        let has_cache = seeds.handshakes != 0;
         if entries <= MAX_UNCACHED_ENTRIES {
-            return if seeds.handshakes == 0 { Ok(()) } else { self.remove() };
+            return if has_cache { self.remove() } else { Ok(()) };
         }
-        if seeds.handshakes == 0 {
+        if !has_cache {
             self.create()?;
             seeds.handshakes = random_seed();
         }
 
         // Cached connections look idle to the LRU table, which must know better before it evicts any.
         let has_room = flows < entries / 4 * 3;
+        // A new seed empties the cache of connections, and 0 pauses it.
         seeds.connections = if has_room && !*is_stopped { random_seed() } else { 0 };
         self.set_seeds(seeds)
     }

@@ -69,7 +69,8 @@ struct Survey<S: Subject> {
 }
 
 impl Census {
-    /// `usable` is the number of records that fit without evictions, or `None` if the table can grow.
+    /// Counts a table's flows, and removes the expired ones and those that must make room. `usable` is the number of
+    /// records that fit without evictions, or `None` if the table can grow.
     pub(super) fn take<S: Subject>(
         &self,
         subject: &S,
@@ -80,12 +81,13 @@ impl Census {
             self.survey(subject, usable.is_some())?;
         let usable = usable.unwrap_or(u32::MAX);
 
+        // The kernel evicts silently. In a full table, the established flows that have vanished count as evicted.
         let mut evicted = 0;
         if tally.total() > usable {
             evicted = roll.count_missing(present);
         }
 
-        // The fingerprint keeps the two records of a NAT flow together.
+        // The least valuable and oldest come first. The fingerprint keeps the two records of a NAT flow together.
         candidates
             .sort_unstable_by_key(|record| (record.class, record.last_used, record.fingerprint));
         let mut established = connections;
@@ -109,6 +111,8 @@ impl Census {
         })
     }
 
+    /// Tallies the records by class, and lists those that may be removed: the expired ones, and in a table that cannot
+    /// grow, all but connections.
     fn survey<S: Subject>(&self, subject: &S, has_full_size: bool) -> Result<Survey<S>, SysError> {
         let mut survey = Survey {
             tally: Tally::default(),
@@ -116,16 +120,17 @@ impl Census {
             present: Vec::new(),
             connections: Vec::new(),
         };
-        let mut affinities = BTreeMap::new();
+        let mut affinity_by_frontend = BTreeMap::new();
         let now = self.now()?;
 
         subject.table().read_batches(|keys: &[S::Key], values: &[S::Value]| {
             for (&key, &value) in keys.iter().zip(values) {
                 let Assessment { flow, mut class, last_used } = subject.assess(&key, &value);
                 let age = now.saturating_sub(last_used);
+                // Session affinity still needs a finished flow, to learn the client's last visit.
                 if class == Class::Expired && age <= MAX_AFFINITY_TIMEOUT {
-                    let frontend = affinities.entry((flow.vip, flow.protocol));
-                    let has_affinity = *frontend.or_insert_with(|| self.has_affinity(&flow));
+                    let cached = affinity_by_frontend.entry((flow.vip, flow.protocol));
+                    let has_affinity = *cached.or_insert_with(|| self.has_affinity(&flow));
                     if has_affinity {
                         class = Class::Closed;
                     }
@@ -164,7 +169,7 @@ impl Census {
         Ok(sys::lookup(self.settings.as_fd(), "SETTINGS", &0_u32)?.unwrap_or_default())
     }
 
-    /// Session affinity learns a client's last visit from its finished flows.
+    /// Whether the flow's frontend has session affinity.
     fn has_affinity(&self, flow: &Flow) -> bool {
         let key = FrontendKey {
             address: flow.vip.ip().into(),

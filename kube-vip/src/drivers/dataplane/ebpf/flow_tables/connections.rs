@@ -44,6 +44,7 @@ impl ConnectionCounter {
     }
 }
 
+/// Adds the open flows of a table to `counts`. `server_of` returns `None` for a record that must not count.
 fn add<S: Subject>(
     counts: &mut Counts,
     subject: &S,
@@ -52,9 +53,8 @@ fn add<S: Subject>(
     subject.table().read_batches(|keys: &[S::Key], values: &[S::Value]| {
         for (key, value) in keys.iter().zip(values) {
             let Assessment { flow, class, .. } = subject.assess(key, value);
-            if class >= Class::Brief
-                && let Some(server) = server_of(value)
-            {
+            let is_open = class >= Class::Brief;
+            if is_open && let Some(server) = server_of(value) {
                 *counts.entry((flow.vip, flow.protocol, server)).or_default() += 1;
             }
         }

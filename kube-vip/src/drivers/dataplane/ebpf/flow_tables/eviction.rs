@@ -48,12 +48,13 @@ impl Tally {
     pub(super) fn must_remove(&self, class: Class, usable: u32) -> bool {
         let established = self.at_least(Class::Session);
         let room = usable.saturating_sub(established);
-        let others = self.total() - established;
+        let unestablished = self.total() - established;
 
         match class {
             Class::Expired => true,
-            Class::Closed => others > room / 4,
-            Class::Reset | Class::Brief | Class::Opening => others > room / 2,
+            // Unestablished flows get a part of the room that established ones leave. Closed ones go first.
+            Class::Closed => unestablished > room / 4,
+            Class::Reset | Class::Brief | Class::Opening => unestablished > room / 2,
             // Clients that reuse their ports look like sessions, and must not displace connections. But connections
             // whose ends have vanished can fill a table, and must not displace all sessions.
             Class::Session => room < usable / 8 && self.0[Class::Session as usize] > usable / 4,

@@ -52,7 +52,7 @@ impl Timeouts {
         }
     }
 
-    /// The flags of a record that has had no segment in this interval, or is about to be marked.
+    /// Returns a record's flags with the steps that have passed in `interval` added to its idle count.
     fn advance(self, flags: u16, interval: Interval) -> u16 {
         let timeout = if flags & UNACKNOWLEDGED != 0 {
             self.unacknowledged
@@ -65,10 +65,11 @@ impl Timeouts {
         let step = timeout.div_ceil(STEPS_PER_TIMEOUT).max(1);
         let passed = (interval.to / step).saturating_sub(interval.from / step);
         let steps = match steps(flags) {
+            // The record has had a segment at an unknown time in the interval, so it is only marked.
             0 => passed.min(1),
             steps => steps.saturating_add(passed).min(TIMED_OUT),
         };
-        flags & !IDLE_STEPS | (steps as u16) << SHIFT
+        (flags & !IDLE_STEPS) | ((steps as u16) << SHIFT)
     }
 }
 
@@ -80,7 +81,7 @@ fn steps(flags: u16) -> u32 {
     u32::from(flags & IDLE_STEPS) >> SHIFT
 }
 
-/// Counts the interval for all open connections.
+/// Adds `interval` to the idle time of all open connections.
 pub(super) fn advance<V: Version>(
     table: &FlowTable,
     timeouts: Timeouts,

@@ -251,6 +251,8 @@ impl FlowTables {
         self.groups[group as usize].open.load(Ordering::Relaxed).into()
     }
 
+    /// Resizes a group's tables for their flows and `incoming` more. On failure, lifts the budget, so that new flows
+    /// evict old ones instead of waiting.
     fn check(&self, group: Group, incoming: u32) {
         let load = &mut lock(&self.groups[group as usize].load);
         let result = self.resize(group, incoming, load);
@@ -285,7 +287,7 @@ impl FlowTables {
         let has_full_size = !can_grow(group, &tables[0], &limits);
         let usable = has_full_size.then(|| sizes::usable(tables[0].max_entries()));
         // The census may miss the flows that begin while it runs.
-        let counted = self.new_flows(group)?.count;
+        let count_before_census = self.new_flows(group)?.count;
         let stored = self.count(group, usable, load)?;
 
         let demand = Demand {
@@ -301,9 +303,12 @@ impl FlowTables {
             }
         }
 
+        // The budget is renewed as soon as the new maps take flows, before the slow copy. A resize that has begun must
+        // finish even after an error.
         let pins = pins.as_deref();
         let started = concurrently(&growing, |(table, size)| table.begin_resize(*size, pins));
-        let granted = started.and_then(|()| self.grant(group, &limits, counted, demand));
+        let granted =
+            started.and_then(|()| self.grant(group, &limits, count_before_census, demand));
         concurrently(&growing, |(table, _)| table.finish_resize(pins))?;
         granted?;
 
@@ -353,6 +358,8 @@ impl FlowTables {
         Ok(count.stored)
     }
 
+    /// Takes the census of the flows to local backends, and sweeps their reply records. `stored` covers the fuller of
+    /// the two tables.
     fn count_flows<V: Version>(
         &self,
         usable: Option<u32>,
@@ -361,26 +368,28 @@ impl FlowTables {
         self.count_idle_time::<V>(&mut load.idle_until)?;
 
         let flows = LocalFlows::<V>::new(self)?;
-        let counted = self.new_flows(V::FLOWS)?.count;
+        let count_before_census = self.new_flows(V::FLOWS)?.count;
         let count = self.census.take(&flows, usable, &mut load.roll)?;
 
         // Flows that began during the census have reply records too, and the budget has counted them.
-        let begun = self.new_flows(V::FLOWS)?.beyond(counted).unwrap_or(0);
+        let begun = self.new_flows(V::FLOWS)?.beyond(count_before_census).unwrap_or(0);
         let replies = flows.sweep_replies(count.stored.saturating_add(begun))?;
         Ok(Count { stored: count.stored.max(replies.saturating_sub(begun)), ..count })
     }
 
-    fn count_idle_time<V: Version>(&self, until: &mut Option<u32>) -> Result<(), SysError> {
+    /// Adds the time since the `CLOCK` second `counted_until` to the idle time of connections, and advances that
+    /// second.
+    fn count_idle_time<V: Version>(&self, counted_until: &mut Option<u32>) -> Result<(), SysError> {
         /// A burst of connections causes many checks, which must be quick.
         const MIN_INTERVAL: u32 = 5;
 
         let now = self.census.now()?;
-        let interval = Interval { from: *until.get_or_insert(now), to: now };
+        let interval = Interval { from: *counted_until.get_or_insert(now), to: now };
         if now.saturating_sub(interval.from) < MIN_INTERVAL {
             return Ok(());
         }
 
-        *until = Some(now);
+        *counted_until = Some(now);
         if self.open_flows(V::FLOWS) == 0 {
             return Ok(());
         }
@@ -390,6 +399,7 @@ impl FlowTables {
         idle::advance::<V>(self.established::<V>(), timeouts, interval)
     }
 
+    /// Removes the expired stray records of UDP sessions, and counts the rest. Only UDP sessions count as `open`.
     fn count_strays<V: Version>(&self) -> Result<Count, SysError> {
         let now = self.census.now()?;
         let mut count = Count::default();
@@ -420,13 +430,15 @@ impl FlowTables {
         evictions.last = Some((Instant::now(), limit));
     }
 
-    /// The flows that began recently; the maximum if they have outrun the agent.
+    /// Adds the flows since the last check to `load`, and returns how many began recently; `u32::MAX` if they have
+    /// exhausted the budget.
     fn recent_flows(&self, group: Group, load: &mut Load) -> Result<u32, SysError> {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
         let new = self.new_flows(group)?;
 
-        let begun = load.counted.replace(new.count).and_then(|count| new.beyond(count));
+        let previous_count = load.counted.replace(new.count);
+        let begun = previous_count.and_then(|count| new.beyond(count));
         let recent = load.recent.add(begun.unwrap_or(0), Instant::now());
 
         let is_exhausted = budget.is_limited != 0 && new.beyond(budget.limit).is_some();
@@ -437,18 +449,19 @@ impl FlowTables {
         Ok(sys::lookup(self.new_flows.as_fd(), "NEW_FLOWS", &(group as u32))?.unwrap_or_default())
     }
 
-    /// Renews a group's budget. `counted` is [`NewFlows::count`] from before the census.
+    /// Renews a group's budget, which is the number of flows that may begin before the next check.
+    /// `count_before_census` is a [`NewFlows::count`].
     fn grant(
         &self,
         group: Group,
         limits: &Limits,
-        counted: u32,
+        count_before_census: u32,
         demand: Demand,
     ) -> Result<(), SysError> {
         let growable = self.of(group).iter().filter(|table| can_grow(group, table, limits));
         let mut loads = Vec::new();
         // Once the half-open table is complete, a flood has nothing left to enlarge.
-        let mut counts = if matches!(group, Group::Flows4 | Group::Flows6) {
+        let mut counting_mode = if matches!(group, Group::Flows4 | Group::Flows6) {
             COUNTS_CONFIRMED
         } else {
             COUNTS_NEW
@@ -457,64 +470,74 @@ impl FlowTables {
         for table in growable {
             loads.push((table.capacity(), demand.of(group, table.spec, table.capacity())));
             if sizes::is_half_open(group, table.spec) {
-                counts = COUNTS_NEW;
+                counting_mode = COUNTS_NEW;
             }
         }
 
+        // The growable table with the least room sets the budget.
         match loads.into_iter().min_by_key(|&(capacity, flows)| remaining_room(capacity, flows)) {
-            Some((capacity, flows)) => self.grant_until_growth(group, capacity, flows, counts),
-            None => self.grant_until_sweep(group, counted, demand.stored),
+            Some((capacity, flows)) => {
+                self.grant_until_growth(group, capacity, flows, counting_mode)
+            }
+            None => self.grant_until_sweep(group, count_before_census, demand.stored),
         }
     }
 
-    /// Renews the budget of a group that can grow beyond `capacity`. `counts` is a [`Budget::is_limited`].
+    /// Renews the budget of a group that holds `flows` and can grow beyond `capacity`. `counting_mode` is a
+    /// [`Budget::is_limited`].
     fn grant_until_growth(
         &self,
         group: Group,
         capacity: u32,
         flows: u32,
-        counts: u32,
+        counting_mode: u32,
     ) -> Result<(), SysError> {
         let remaining = remaining_room(capacity, flows);
         // A check reads whole tables, and is useless before they could need to grow.
         let until_growth = sizes::max_load(capacity).saturating_sub(flows);
-        let step = until_growth.max(capacity / CHECKS);
+        let until_check = until_growth.max(capacity / CHECKS);
 
         let count = self.new_flows(group)?.count;
         let budget = Budget {
-            threshold: count.wrapping_add(step.min(remaining)),
+            threshold: count.wrapping_add(until_check.min(remaining)),
             limit: count.wrapping_add(remaining),
-            is_limited: if remaining > 0 { counts } else { 0 },
+            is_limited: if remaining > 0 { counting_mode } else { 0 },
         };
         self.set_budget(group, budget, capacity / CHECKS)
     }
 
     /// Renews the budget of a group that has its full size. It held `flows` when [`NewFlows::count`] was `count`.
     fn grant_until_sweep(&self, group: Group, count: u32, flows: u32) -> Result<(), SysError> {
-        let is_limited = match group {
+        /// More flows than begin between two checks, yet few enough for a comparison of wrapping counts.
+        const UNREACHABLE: u32 = u32::MAX / 4;
+
+        let counting_mode = match group {
             Group::Flows4 | Group::Flows6 => COUNTS_CONFIRMED,
             Group::Nat4 | Group::Nat6 => COUNTS_NEW,
+            // No census makes room in the other tables, so their budget is unlimited.
             _ => return self.set_budget(group, Budget::default(), u32::MAX),
         };
 
         let table = &self.of(group)[0];
         let usable = sizes::usable(table.max_entries()) / table.spec.entries_per_flow;
         let mut remaining = usable.saturating_sub(flows);
-        let mut step = remaining / 3;
-        if remaining <= usable / (2 * CHECKS) {
+        let mut until_check = remaining / 3;
+        let is_nearly_full = remaining <= usable / (2 * CHECKS);
+        if is_nearly_full {
             // Established flows fill the table. Their ends may have vanished long ago, so new flows must not wait.
-            remaining = u32::MAX / 4;
-            step = (usable / CHECKS).max(1);
+            remaining = UNREACHABLE;
+            until_check = (usable / CHECKS).max(1);
         }
 
         let budget = Budget {
-            threshold: count.wrapping_add(step),
+            threshold: count.wrapping_add(until_check),
             limit: count.wrapping_add(remaining),
-            is_limited,
+            is_limited: counting_mode,
         };
-        self.set_budget(group, budget, step)
+        self.set_budget(group, budget, until_check)
     }
 
+    /// Sets the programs' budget, and the number of flows that the agent itself may add before the next check.
     fn set_budget(&self, group: Group, budget: Budget, allowance: u32) -> Result<(), SysError> {
         self.groups[group as usize].allowance.store(allowance.into(), Ordering::Relaxed);
         sys::update(self.budgets.as_fd(), "BUDGETS", &(group as u32), &budget)
@@ -541,7 +564,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Each write to an array of maps waits for an RCU grace period, which threads can share.
+/// Runs `step` for each item on a thread of its own, or on this one if none can be spawned. Each write to an array of
+/// maps waits for an RCU grace period, which threads can share.
 fn concurrently<T: Copy + Send>(
     items: impl IntoIterator<Item = T>,
     step: impl Fn(T) -> Result<(), SysError> + Sync,

@@ -47,6 +47,7 @@ impl Drop for Monitor {
     }
 }
 
+/// Checks each group that `ring` reports, and all groups periodically, until the pipe `stopped` is closed.
 fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
     let mut due = Instant::now();
     let mut last_cost = Duration::ZERO;
@@ -57,8 +58,10 @@ fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
                 .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
             let remaining = due.saturating_duration_since(Instant::now());
             let timeout = remaining.try_into().unwrap_or(PollTimeout::MAX);
-            let is_due = poll(&mut sources, timeout) == Ok(0) || due <= Instant::now();
-            if sources[0].any() == Some(true) {
+            let has_timed_out = poll(&mut sources, timeout) == Ok(0);
+            let is_due = has_timed_out || due <= Instant::now();
+            let is_stopped = sources[0].any() == Some(true);
+            if is_stopped {
                 return;
             }
 

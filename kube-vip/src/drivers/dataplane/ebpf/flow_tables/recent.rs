@@ -28,6 +28,7 @@ impl RecentFlows {
         }
         self.current = self.current.saturating_add(flows);
 
+        // The previous window counts for the part of it that the sliding window still covers.
         let overlap = 1.0 - (now - *since).div_duration_f64(LIFETIME);
         self.current.saturating_add((f64::from(self.previous) * overlap) as u32)
     }

@@ -69,6 +69,7 @@ impl FlowTables {
         Ok(true)
     }
 
+    /// Shrinks the tables that are too large for `flows`, unless a new burst has filled them meanwhile.
     fn shrink(&self, group: Group, flows: u32) -> Result<(), SysError> {
         let shrinking = self.too_large(group, flows);
         let capacities = shrinking.iter().map(|(table, size)| size / table.spec.entries_per_flow);
@@ -137,6 +138,7 @@ impl FlowTables {
         }
     }
 
+    /// Removes the half-open flows whose records in both directions have not changed during the lull.
     fn remove_abandoned_flows<V: Version>(&self, lull: &Lull) -> Result<(), SysError> {
         let flows = LocalFlows::<V>::new(self)?;
         let table = self.half_open::<V>();

@@ -62,6 +62,7 @@ pub(crate) fn all() -> impl DoubleEndedIterator<Item = (Group, Spec)> {
 /// The number of entries that a table has when its group holds `flows`.
 pub(crate) fn entries(group: Group, spec: Spec, limits: &Limits, flows: u32) -> u32 {
     let limit = match group {
+        // The table is unused, but a map needs at least one entry.
         Group::Flows6 | Group::Nat6 | Group::Strays6 if !limits.ipv6 => return 1,
         _ if is_half_open(group, spec) => limits.half_open,
         Group::Flows4 | Group::Flows6 | Group::Strays4 | Group::Strays6 | Group::Clients => {
@@ -102,6 +103,7 @@ impl Demand {
     pub(super) fn of(self, group: Group, spec: Spec, capacity: u32) -> u32 {
         let is_established =
             matches!(group, Group::Flows4 | Group::Flows6) && !is_half_open(group, spec);
+        // If real connections have exhausted the budget, the tables of established flows must grow too.
         let is_overrun = self.recent == u32::MAX && self.stored > capacity / 2;
         if !is_established || is_overrun {
             return self.total();

@@ -101,6 +101,7 @@ impl<V: Version> Subject for LocalFlows<'_, V> {
         self.tables.established::<V>()
     }
 
+    /// Classifies a flow by its state and, for UDP, by its last use in either direction.
     fn assess(&self, key: &V::Tuple, endpoint: &V::Endpoint) -> Assessment {
         const FINS: u16 = flow::CLIENT_DONE | flow::BACKEND_DONE;
         let flow = ip_version::flow::<V>(key);
@@ -158,6 +159,7 @@ impl<V: Version> Subject for NatFlows<'_, V> {
         self.table
     }
 
+    /// Classifies one direction of a NAT flow by its state and idle time.
     fn assess(&self, key: &V::Tuple, value: &V::Nat) -> Assessment {
         const FINS: u16 = nat::CLIENT_DONE | nat::BACKEND_DONE;
         let direction = V::direction(value);
@@ -165,6 +167,7 @@ impl<V: Version> Subject for NatFlows<'_, V> {
         let last_used = direction.seen.min(self.now);
 
         let mut flow = ip_version::flow::<V>(key);
+        // A reply's key has the translated addresses. Its value has those that the client sees.
         if direction.flags & nat::REPLY != 0 {
             flow = Flow { client: direction.destination, vip: direction.source, ..flow };
         }

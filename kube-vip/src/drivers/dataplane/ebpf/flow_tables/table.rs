@@ -222,6 +222,8 @@ impl FlowTable {
         let Ok(map) = sys::open_pinned(&pins.join(spec.name)) else { return Ok(()) };
         let table = Self::new(spec, outer, map)?;
 
+        // A pin of the new map means that the copy is incomplete. Without it, at most the previous map remains to be
+        // released.
         if let Ok(new) = RawMap::open_pinned(&table.new_pin(pins), spec.name) {
             table.switch_to(new)?;
             table.finish_resize(Some(pins))?;
@@ -236,14 +238,17 @@ impl FlowTable {
     }
 }
 
-/// Until the insert, the programs still change or remove the old entry, so it is read again afterwards.
+/// Copies an entry unless `to` has its key. Until the insert, the programs still change or remove the old entry, so it
+/// is read again afterwards.
 fn copy(key: &[u8], from: &RawMap, to: &RawMap) -> Result<(), SysError> {
     let Some(value) = from.get(key)? else { return Ok(()) };
-    if !to.insert(key, &value)? {
+    let is_inserted = to.insert(key, &value)?;
+    if !is_inserted {
         return Ok(());
     }
 
     let latest = from.get(key)?;
+    // The copy stands if the old entry is unchanged, or if the programs have already changed the copy.
     if latest.as_ref() == Some(&value) || to.get(key)? != Some(value) {
         return Ok(());
     }
