@@ -58,7 +58,7 @@ impl VipInputs {
         flags
     }
 
-    /// The value of [`Vip::owner`].
+    /// The value of [`Vip::owner`]: the node whose claims of the VIP are accepted, [`ANYONE`], or 0 for none.
     fn owner_id(&self, vip: &plan::Vip) -> u32 {
         if vip.host_address {
             return if vip.held { THIS_NODE.into() } else { 0 };
@@ -108,7 +108,8 @@ impl MapSync {
         self.nat_sources.extend(nat_sources(desired));
 
         let inputs = self.vip_inputs(desired);
-        // Programs that yielded to a successor have also marked entries of `VIPS`.
+        // Programs that considered the agent dead have cleared `FILTER` and marked entries of `VIPS`, so all entries
+        // are rewritten.
         let has_yielded = self.has_lost_filters(maps);
         let is_incremental = !has_yielded
             && self.applied_vips.as_ref().is_some_and(|old| old.equals_apart_from_vips(&inputs));
@@ -137,6 +138,7 @@ impl MapSync {
             changed.iter().partition(|address| desired.vips.contains_key(address));
         if !is_incremental {
             self.write_filters(maps, &self.vips.iter().chain(&updates), desired)?;
+            // This filter still has the addresses that are about to be removed, so `remove_vips` must rebuild it.
             self.stale_bits = usize::MAX;
         } else if !planned.is_empty() || !newly_served.is_empty() {
             extend_filters(maps, &planned, &newly_served)?;
@@ -171,7 +173,7 @@ impl MapSync {
         write_filter(maps, filter::BACKENDS, &backends)
     }
 
-    /// Returns the number of written entries.
+    /// Writes entries to `VIPS` and to its copy in memory, and returns their number.
     fn write_vips(
         &mut self,
         maps: &Maps,
@@ -281,6 +283,7 @@ impl MapSync {
         vips: &(impl Iterator<Item = (&'a IpAddr, &'a Vip)> + Clone),
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
+        // Each filter has a bit for every address, or address and port, whose packets need a lookup.
         let mut addresses = Box::new(Filter::EMPTY);
         set_address_bits(&mut addresses, vips.clone().map(|(ip, _)| ip));
         set_address_bits(&mut addresses, &self.nat_sources);
@@ -328,6 +331,7 @@ fn proxy_flags(desired: &DataPlane) -> BTreeMap<IpAddr, u32> {
     for port in &desired.service_proxy_ports {
         let (address, ..) = *port;
         let flags = all.entry(address).or_insert(PROXIED);
+        // Packets to a port without a frontend must pass to the kernel.
         if !desired.frontends.contains_key(port) {
             *flags |= HELD;
         }

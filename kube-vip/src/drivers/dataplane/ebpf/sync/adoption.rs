@@ -48,7 +48,8 @@ pub(super) struct Adoption {
 }
 
 impl Adoption {
-    /// To be called before the tables of `new_ports` are built.
+    /// Adopts the service proxy's connections to `new_ports`, and remembers in `self.ports` which had any. To be called
+    /// before their tables are built.
     pub(super) fn begin(
         &mut self,
         tables: &FlowTables,
@@ -71,11 +72,13 @@ impl Adoption {
             self.spent = Duration::ZERO;
         }
 
-        // A later UDP port's entries may lead to a deleted Service's Pods.
+        // A port is likely to have connections if it predates this agent, or returns. Other UDP ports are skipped,
+        // because their conntrack entries may lead to a deleted Service's Pods.
         let is_likely = |port: &TransportAddr| is_starting || deleted.contains(port);
         let mut ports: BTreeSet<_> = new_ports
             .filter(|port| is_likely(port) || matches!(port, (_, _, Protocol::Tcp)))
             .collect();
+        // This many ports need a read of the whole conntrack table, and the time for that is used up.
         if ports.len() > MAX_SEARCHES && self.spent >= BUDGET {
             ports.retain(|port| is_likely(port) || self.in_use.contains(port));
         }
@@ -101,7 +104,7 @@ impl Adoption {
         Ok(())
     }
 
-    /// Returns those of `ports` that have connections.
+    /// Records the service proxy's connections to `ports` in the flow tables, and returns the ports that have any.
     fn adopt(
         &mut self,
         tables: &FlowTables,
@@ -129,7 +132,8 @@ impl Adoption {
         Ok(used)
     }
 
-    /// Go kube-vip removes its addresses when it exits, but clients keep sending to its node until a successor answers.
+    /// Whether clients send to this host for a VIP. Go kube-vip removes its addresses when it exits, but clients keep
+    /// sending to its node until a successor answers.
     fn gets_clients(&self, desired: &DataPlane, address: IpAddr) -> bool {
         let Some(vip) = desired.vips.get(&address) else { return false };
         let local = desired.local().map(|(name, _)| name.as_str());
@@ -195,6 +199,7 @@ fn is_local(desired: &DataPlane, client: IpAddr) -> bool {
         || desired.vips.contains_key(&client)
 }
 
+/// Adds records for both directions of a flow that leave its packets unchanged, unless the flow is known.
 fn record<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<(), SysError> {
     // A TCP flow's stamp is its start, which is unknown.
     let stamp = if flow.is_udp() { clock::seconds() } else { 0 };

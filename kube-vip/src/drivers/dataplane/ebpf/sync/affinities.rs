@@ -56,6 +56,7 @@ impl MapSync {
             let backend = maps.backends.get(&affinity.slot.backend(), 0).unwrap_or_default();
             let backend_protocol = protocol_of(backend.protocol.into());
             let port = ports.get(&key.frontend).copied();
+            // The entry is stale if its frontend is gone, or its backend's protocol is not the frontend's.
             let Some(port) = port.filter(|(.., protocol)| *protocol == backend_protocol) else {
                 sys::remove(maps.affinities.as_fd(), MAP_NAME, &key)?;
                 continue;
@@ -109,6 +110,7 @@ impl MapSync {
         Ok(due)
     }
 
+    /// Writes a frontend's new and changed entries while the map has room, and makes the programs consult the map.
     fn add_entries(&mut self, maps: &mut Maps, entries: &Entries) -> Result<(), SyncError> {
         let Some(size) = entries.size else { return Ok(()) };
         if entries.by_client.is_empty() {
@@ -119,7 +121,7 @@ impl MapSync {
         let mut used: usize = self.affinities.written.values().map(BTreeMap::len).sum();
         let written = self.affinities.written.entry((entries.port, id)).or_default();
 
-        let mut new = Vec::new();
+        let mut updates = Vec::new();
         for (client, affinity) in &entries.by_client {
             match written.get(client) {
                 Some(known) if known == affinity => continue,
@@ -127,13 +129,13 @@ impl MapSync {
                 None if used >= CLIENTS => continue,
                 None => used += 1,
             }
-            new.push((*client, *affinity));
+            updates.push((*client, *affinity));
         }
 
-        let keys: Vec<_> = new.iter().map(|(client, _)| key(*client, id)).collect();
-        let values: Vec<_> = new.iter().map(|(_, affinity)| *affinity).collect();
+        let keys: Vec<_> = updates.iter().map(|(client, _)| key(*client, id)).collect();
+        let values: Vec<_> = updates.iter().map(|(_, affinity)| *affinity).collect();
         sys::update_batch(maps.affinities.as_fd(), MAP_NAME, &keys, &values)?;
-        written.extend(new);
+        written.extend(updates);
 
         if !self.affinities.in_use {
             self.affinities.in_use = true;
@@ -155,6 +157,7 @@ impl MapSync {
             let written = self.affinities.written.range_mut((port, 0)..=(port, u32::MAX));
             for ((_, id), known) in written {
                 let mut stale: Vec<IpAddr> = known.keys().copied().collect();
+                // Entries under a former id of the frontend are all stale.
                 if current_id == Some(*id) {
                     stale.retain(|client| !by_client.contains_key(client));
                 }

@@ -67,26 +67,26 @@ impl MapSync {
         gone: &[TransportAddr],
         was_synced: bool,
     ) -> Vec<Touched> {
-        let mut servers = Vec::new();
-        let mut outdated = Vec::new();
+        let mut affected = Vec::new();
+        let mut old_tables = Vec::new();
         for (port, spec) in changed {
             let (.., protocol) = *port;
             for entry in spec.entries() {
                 self.ref_counts_mut(entry.backend).add(&entry);
-                servers.push((entry.backend, (entry.address, entry.port, protocol)));
+                affected.push((entry.backend, (entry.address, entry.port, protocol)));
             }
             if let Some(old) = self.counted.insert(*port, Arc::clone(spec)) {
-                outdated.push((*port, old));
+                old_tables.push((*port, old));
             }
         }
         for port in gone {
-            outdated.extend(self.counted.remove_entry(port));
+            old_tables.extend(self.counted.remove_entry(port));
         }
 
-        for ((.., protocol), spec) in &outdated {
+        for ((.., protocol), spec) in &old_tables {
             for entry in spec.entries() {
                 self.uses[entry.backend as usize].remove(&entry);
-                servers.push((entry.backend, (entry.address, entry.port, *protocol)));
+                affected.push((entry.backend, (entry.address, entry.port, *protocol)));
             }
         }
 
@@ -95,9 +95,9 @@ impl MapSync {
         }
 
         // With up to 100,000 backends, sorting once is faster than inserting into a set.
-        servers.sort_by_key(|(id, _)| *id);
-        servers.dedup_by_key(|(id, _)| *id);
-        servers.into_iter().map(|(id, server)| self.touched(server, Some(id))).collect()
+        affected.sort_by_key(|(id, _)| *id);
+        affected.dedup_by_key(|(id, _)| *id);
+        affected.into_iter().map(|(id, server)| self.touched(server, Some(id))).collect()
     }
 
     /// Includes the local backends that have been removed.

@@ -58,6 +58,7 @@ impl MapSync {
         Ok(sys::update_batch(maps.backends_fd.as_fd(), "BACKENDS", &ids, &values)?)
     }
 
+    /// Returns the table inputs of each changed frontend. Backends that had no id get one, and are appended to `new`.
     fn assign_backend_ids(
         &mut self,
         desired: &DataPlane,
@@ -67,6 +68,7 @@ impl MapSync {
         let mut specs = Vec::with_capacity(changed.len());
         for (port, frontend) in changed {
             let mut entries = self.assign_table_entries(desired, port, frontend, new)?;
+            // Replaced Pods stay in the table for a while, without slots.
             if let Some(pods) = self.retained.replaced_pods.get(port)
                 && let Some(previous) = self.counted.get(port)
             {
@@ -98,6 +100,7 @@ impl MapSync {
         for (address, backend) in backends.iter() {
             let Some(name) = backend.path_name() else { continue };
             let Some(node) = self.node_id(desired, &name) else {
+                // The backend's node has no id yet, so the next update revisits this frontend.
                 self.partial.insert(*port);
                 continue;
             };

@@ -45,9 +45,10 @@ impl Deliveries {
         self.tables.as_ref()?.ports().get(port)
     }
 
-    /// The frontends that must be written even if their plan is unchanged.
+    /// The frontends that must be written even if their plan is unchanged. Clears `is_outdated`.
     pub(super) fn take_outdated(&mut self, desired: &DataPlane) -> BTreeSet<TransportAddr> {
-        if !std::mem::take(&mut self.is_outdated) {
+        let was_outdated = std::mem::take(&mut self.is_outdated);
+        if !was_outdated {
             return BTreeSet::new();
         }
 
@@ -86,7 +87,8 @@ impl MapSync {
             && (self.delivery_error().is_none() || self.service_ports.contains_key(port))
     }
 
-    /// Adds the rules for new backends. Returns the changes that remove the old ones.
+    /// Decides which changed frontends go through netfilter, and adds the rules for their new backends. Returns the
+    /// changes that remove the old rules, to be written once no table needs those.
     pub(super) fn add_deliveries(
         &mut self,
         delta: &Delta,
@@ -119,10 +121,10 @@ impl MapSync {
                     .is_some_and(|balancer| delivery.needs_proxy_mark(balancer)),
             };
 
-            let mut both = deliveries.targets(port).cloned().unwrap_or_default();
-            both.backends.extend(&wanted.backends);
-            both.needs_mark |= wanted.needs_mark;
-            additions.push((*port, Some(both)));
+            let mut old_and_new = deliveries.targets(port).cloned().unwrap_or_default();
+            old_and_new.backends.extend(&wanted.backends);
+            old_and_new.needs_mark |= wanted.needs_mark;
+            additions.push((*port, Some(old_and_new)));
             removals.push((*port, Some(wanted)));
         }
 
@@ -142,6 +144,7 @@ impl MapSync {
         let Some(tables) = &mut self.deliveries.tables else { return };
         let had_failed = tables.error().is_some();
         let is_restored = tables.repair();
+        // Whether a frontend uses netfilter depends on whether the rules could be written.
         self.deliveries.is_outdated |= had_failed != tables.error().is_some();
         if !is_restored {
             return;

@@ -43,6 +43,7 @@ impl MapSync {
         outdated.extend(self.partial.union(&delta.expired));
         for port in &outdated {
             if let Some(frontend) = desired.frontends.get(port)
+                // A frontend whose plan has changed is listed already.
                 && self.applied_frontends.get(port) == Some(frontend)
             {
                 delta.changed.push((*port, Arc::clone(frontend)));

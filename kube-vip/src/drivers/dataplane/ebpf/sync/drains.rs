@@ -87,6 +87,7 @@ impl Drains {
     }
 }
 
+/// Removes the established and half-open flows to these backends.
 fn remove_flows(maps: &Maps, backends: &BTreeSet<TransportAddr>) -> Result<(), SysError> {
     let tables = &maps.flow_tables;
     for table in [tables.established::<V4>(), tables.half_open::<V4>()] {

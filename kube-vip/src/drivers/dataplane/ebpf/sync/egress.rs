@@ -11,13 +11,14 @@ use crate::drivers::dataplane::ebpf::maps::Maps;
 use crate::plan::DataPlane;
 
 impl MapSync {
+    /// Writes, for each egress VIP, the id of the node that has claimed each block.
     pub(super) fn write_egress_tunnels(
         &self,
         maps: &mut Maps,
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        let mut near = HashMap::new();
-        let mut far = HashMap::new();
+        let mut short_ids = HashMap::new();
+        let mut whole_ids = HashMap::new();
         for (vip, claims) in &desired.egress_tunnels {
             let mut nodes = [0; 256];
             for (node, blocks) in claims {
@@ -27,13 +28,14 @@ impl MapSync {
                 }
             }
 
-            near.insert((*vip).into(), Tunnels { nodes: nodes.map(|id| id.min(FAR) as u8) });
+            // `EGRESS_TUNNELS` has one byte for an id. The value `FAR` refers to the whole id in `FAR_TUNNELS`.
+            short_ids.insert((*vip).into(), Tunnels { nodes: nodes.map(|id| id.min(FAR) as u8) });
             if nodes.iter().any(|id| *id >= FAR) {
-                far.insert((*vip).into(), nodes);
+                whole_ids.insert((*vip).into(), nodes);
             }
         }
 
-        replace(&mut maps.far_tunnels, "FAR_TUNNELS", &far)?;
-        replace(&mut maps.egress_tunnels, "EGRESS_TUNNELS", &near)
+        replace(&mut maps.far_tunnels, "FAR_TUNNELS", &whole_ids)?;
+        replace(&mut maps.egress_tunnels, "EGRESS_TUNNELS", &short_ids)
     }
 }

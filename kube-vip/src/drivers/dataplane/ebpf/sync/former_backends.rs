@@ -21,8 +21,14 @@ use crate::plan::DataPlane;
 pub(super) const SWEEP_AFTER: usize = 256;
 
 impl MapSync {
-    /// Takes effect with the next update of `VIPS`.
-    pub(super) fn sweep_former_backends(&mut self, maps: &Maps, desired: &DataPlane, closed: u16) {
+    /// Forgets the removed local backends that have no flows, once enough backends have accumulated. Takes effect with
+    /// the next update of `VIPS`.
+    pub(super) fn sweep_former_backends(
+        &mut self,
+        maps: &Maps,
+        desired: &DataPlane,
+        closed_port: u16,
+    ) {
         if self.served.len() < self.sweep_at {
             return;
         }
@@ -34,7 +40,7 @@ impl MapSync {
                 former.insert(*backend);
             }
         }
-        for port in closed_ports(desired, closed) {
+        for port in closed_ports(desired, closed_port) {
             former.remove(&port);
         }
 
@@ -57,6 +63,7 @@ impl MapSync {
     }
 }
 
+/// Returns those of `backends` that no flow record needs any more.
 fn without_flows(
     maps: &Maps,
     mut backends: BTreeSet<TransportAddr>,

@@ -92,7 +92,7 @@ struct HistoryInputs<'a> {
 
 impl MapSync {
     /// Builds and installs new tables. Each inherits the slot histories of its predecessor, without the hosts outside
-    /// `kept`.
+    /// `kept`. Returns the number of installed tables.
     pub(super) fn swap_tables(
         &mut self,
         maps: &Maps,
@@ -122,9 +122,11 @@ impl MapSync {
             inherited_slots,
         };
 
+        // A host must leave or join the histories, which may affect unchanged frontends too.
         if !inputs.all_kept || inputs.has_new_host_ahead {
             self.add_unchanged(&mut specs);
         }
+        // Until all tables are replaced, histories may name both the old and the new hosts.
         self.remembered.extend(kept);
 
         let mut requests = Vec::with_capacity(specs.len());
@@ -135,6 +137,7 @@ impl MapSync {
 
         let mut installed = Vec::new();
         let result = self.replace_tables(maps, &requests, &inputs, &mut installed);
+        // Record the installed tables even if a later batch has failed.
         let count = installed.len();
         for (id, spec) in installed {
             self.leftover_tables.remove(&id);
@@ -148,7 +151,7 @@ impl MapSync {
         Ok(count)
     }
 
-    /// See [`HistoryInputs::rehashed`].
+    /// The frontends whose table size or hash has changed, each with the id and size of its present table.
     fn rehashed(&self, delta: &Delta) -> BTreeMap<TransportAddr, (u32, TableSize)> {
         let mut rehashed = BTreeMap::new();
         for (port, new) in &delta.changed {
@@ -279,8 +282,9 @@ impl MapSync {
         inputs: &HistoryInputs<'_>,
     ) -> Result<Option<BuiltTable>, SyncError> {
         let TableRequest { port, id, spec } = *request;
-        let lacks_host = inputs.has_new_host_ahead && self.searches_hosts_ahead(request, inputs);
-        let is_unchanged = !lacks_host
+        let lacks_host_ahead =
+            inputs.has_new_host_ahead && self.searches_hosts_ahead(request, inputs);
+        let is_unchanged = !lacks_host_ahead
             && !inputs.rehashed.contains_key(&port)
             && self.specs.get(&id) == Some(spec);
         if is_unchanged && inputs.all_kept {
@@ -295,6 +299,7 @@ impl MapSync {
                 && udp_hosts.as_ref().is_none_or(|hosts| hosts.contains(&node))
         };
         let previous = self.read_history(maps, request, inputs)?;
+        // An unchanged table is rebuilt only to remove a host from its histories.
         if is_unchanged && previous.as_ref().is_none_or(|old| !old.references_removed_host(is_kept))
         {
             return Ok(None);
@@ -386,6 +391,7 @@ impl MapSync {
         history
     }
 
+    /// Creates, fills and pins the map for the table of frontend `id`.
     fn create_table_map(
         &self,
         id: u32,
@@ -494,7 +500,7 @@ impl MapSync {
     ) -> Result<usize, SyncError> {
         let mut keys = Vec::new();
         let mut values = Vec::new();
-        let mut outdated = Vec::new();
+        let mut replaced_entries = Vec::new();
         for (port, frontend) in changed {
             let id = self.frontends.get_or_take(&(*port, frontend.size), "frontends")?;
             let value = self.frontend_entry(port, frontend, id);
@@ -508,7 +514,7 @@ impl MapSync {
                 counters::clear(&mut maps.frontend_stats, id);
             }
             if has_new_id && let Some(previous) = previous {
-                outdated.push((*port, previous));
+                replaced_entries.push((*port, previous));
             }
             keys.push(key(port));
             values.push(value);
@@ -523,25 +529,26 @@ impl MapSync {
             ignore_missing(maps.frontends.remove(&key(port))).map_err(map_error("FRONTENDS"))?;
             self.partial.remove(port);
             self.deleted_ports.insert(*port);
-            outdated.extend(self.ports.remove_entry(port));
+            replaced_entries.extend(self.ports.remove_entry(port));
         }
 
         self.update_cache(maps, &keys, gone)?;
-        for (port, entry) in outdated {
+        for (port, entry) in replaced_entries {
             self.release_frontend_id(port, &entry);
         }
         Ok(keys.len() + gone.len())
     }
 
+    /// A frontend's value in `FRONTENDS`. Its table must be installed.
     fn frontend_entry(&self, port: &TransportAddr, frontend: &plan::Frontend, id: u32) -> Frontend {
         // The service proxy may have connections that were never recorded here, or were evicted.
-        let is_shared = frontend.host_address || frontend.delegated.is_some();
+        let is_shared_with_host = frontend.host_address || frontend.delegated.is_some();
         let is_service = self.service_ports.contains_key(port);
-        let leaves_pods = is_service && !self.options.redirects_pods;
+        let proxy_serves_pods = is_service && !self.options.redirects_pods;
         let has_affinity = frontend.affinity == Affinity::ClientIp;
 
         let spec = self.specs.get(&id);
-        let has_spare = matches!(port, (_, _, Protocol::Tcp))
+        let has_spare_backend = matches!(port, (_, _, Protocol::Tcp))
             && frontend.delegated.is_none()
             && !frontend.all_down
             && !(is_service && has_affinity)
@@ -550,11 +557,11 @@ impl MapSync {
 
         let flags = flag_if(CLIENT_AFFINITY, has_affinity)
             | flag_if(AWAITS_BACKEND, is_empty && frontend.awaits_backend())
-            | flag_if(HAS_SPARE_BACKEND, has_spare)
-            | flag_if(HOST_ADDRESS, is_shared)
+            | flag_if(HAS_SPARE_BACKEND, has_spare_backend)
+            | flag_if(HOST_ADDRESS, is_shared_with_host)
             | flag_if(FROM_NODE, frontend.from_node)
             | flag_if(RESTRICTED, frontend.sources.is_some())
-            | flag_if(PROXY_SERVES_PODS, leaves_pods)
+            | flag_if(PROXY_SERVES_PODS, proxy_serves_pods)
             | flag_if(PROXY_CAN_SERVE, self.proxy_can_serve(port))
             | flag_if(THROUGH_NETFILTER, self.uses_netfilter(port))
             | flag_if(RETIRED, self.retained.retired_ports.contains(port))
@@ -585,6 +592,7 @@ impl MapSync {
         }
     }
 
+    /// Updates the frontend cache for these changes, or for all frontends if its contents are unknown.
     pub(super) fn update_cache(
         &mut self,
         maps: &Maps,

@@ -340,7 +340,7 @@ impl MapSync {
         }
     }
 
-    /// Updates the maps to match `desired`. `closed` is the port used for TCP resets, or 0.
+    /// Updates the maps to match `desired`. `closed_port` is the port used for TCP resets, or 0.
     ///
     /// # Errors
     ///
@@ -349,9 +349,9 @@ impl MapSync {
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-        closed: u16,
+        closed_port: u16,
     ) -> Result<Changes, SyncError> {
-        let addresses = self.changed_vips(desired);
+        let changed_vips = self.changed_vips(desired);
         let was_synced = std::mem::replace(&mut self.is_synced, false);
         if !was_synced {
             // The maps may hold a partial update, so resynchronise everything.
@@ -362,7 +362,7 @@ impl MapSync {
             self.applied_vips = None;
         }
 
-        let changes = self.write_changes(maps, desired, &addresses, closed, was_synced)?;
+        let changes = self.write_changes(maps, desired, &changed_vips, closed_port, was_synced)?;
         self.applied_frontends = desired.frontends.clone();
         self.is_synced = true;
         if changes.frontends > COMPACTION_THRESHOLD {
@@ -407,16 +407,17 @@ impl MapSync {
         self.stale_bits = usize::MAX;
     }
 
-    /// Writes the changes. `addresses` lists the VIPs whose plan may differ.
+    /// Adds the new entries, switches the frontends over, then removes what is unused. `changed_vips` lists the VIPs
+    /// whose plan may differ. `was_synced` is false if the maps may hold a partial update.
     fn write_changes(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-        addresses: &[IpAddr],
-        closed: u16,
+        changed_vips: &[IpAddr],
+        closed_port: u16,
         was_synced: bool,
     ) -> Result<Changes, SyncError> {
-        let settings = self.settings(desired, closed);
+        let settings = self.settings(desired, closed_port);
         maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
         maps.flow_tables.set_service_proxy(desired.clients.leaves_udp);
         self.add_nodes(maps, desired)?;
@@ -427,7 +428,7 @@ impl MapSync {
         let delta = self.delta(desired, expired, outdated, was_synced);
         let specs = self.add_backends(maps, desired, &delta.changed)?;
         let old_deliveries = self.add_deliveries(&delta, &specs);
-        let switched_ports = self.udp_ports_leaving_fast_path(&delta);
+        let leaving_fast_path = self.udp_ports_leaving_fast_path(&delta);
 
         let changed = delta.changed.iter().map(|(port, _)| *port);
         let new_ports = changed.filter(|port| !self.ports.contains_key(port));
@@ -440,16 +441,18 @@ impl MapSync {
             last_owned,
         )?;
 
-        self.sweep_former_backends(maps, desired, closed);
+        self.sweep_former_backends(maps, desired, closed_port);
+        // A port that the service proxy or netfilter translates counts as a local backend at its own address.
         let mut local = local_backends(&specs);
         local.extend(&self.adoption.ports);
         local.extend(specs.iter().map(|(port, _)| *port).filter(|port| self.uses_netfilter(port)));
-        self.assign_lease_indices(addresses, desired)?;
-        let served = local.into_iter().chain(closed_ports(desired, closed));
-        let (vips, unwanted) = self.add_vips(maps, desired, addresses, served)?;
+        self.assign_lease_indices(changed_vips, desired)?;
+        let served = local.into_iter().chain(closed_ports(desired, closed_port));
+        let (written_vips, unwanted_vips) = self.add_vips(maps, desired, changed_vips, served)?;
         self.watch_proxy_replies(maps, &delta)?;
 
         let changes = self.update_frontends(maps, desired, &delta, &specs, was_synced)?;
+        // The flag had to stay set until the tables had the returned peer again.
         if settings.flags & HAS_UNATTENDED_PEER != 0 && !self.has_unattended_peer() {
             let flags = settings.flags & !HAS_UNATTENDED_PEER;
             maps.settings
@@ -458,17 +461,17 @@ impl MapSync {
         }
         self.update_snapshot_frontends(&delta);
 
-        udp_flows::end_dropped_flows(maps, &switched_ports)?;
+        udp_flows::end_dropped_flows(maps, &leaving_fast_path)?;
         self.unrouted.end_sessions(&maps.flow_tables, desired)?;
 
         // The remaining steps only remove unreferenced entries.
         self.deliveries.write(old_deliveries);
-        self.remove_vips(maps, desired, &unwanted)?;
+        self.remove_vips(maps, desired, &unwanted_vips)?;
         self.release_nodes(maps, desired)?;
-        for (vip, _) in self.lost_leases(addresses, desired) {
+        for (vip, _) in self.lost_leases(changed_vips, desired) {
             self.leases.release(&vip);
         }
-        Ok(Changes { vips: vips + unwanted.len(), ..changes })
+        Ok(Changes { vips: written_vips + unwanted_vips.len(), ..changes })
     }
 
     /// Updates the frontends and their tables, then releases unused backends.
@@ -481,15 +484,16 @@ impl MapSync {
         was_synced: bool,
     ) -> Result<Changes, SyncError> {
         let moved_backends = self.far_nodes.add(maps, specs)?;
-        let clients = self.add_affinities(maps, delta, specs)?;
+        let affinity_entries = self.add_affinities(maps, delta, specs)?;
 
-        let kept = self.running_nodes(desired);
-        if !was_synced || !self.remembered.is_subset(&kept) {
-            udp_flows::retain_hosts(maps, &kept)?;
+        let running_nodes = self.running_nodes(desired);
+        // A host may have left or stopped, so forget the UDP sessions that it has reported.
+        if !was_synced || !self.remembered.is_subset(&running_nodes) {
+            udp_flows::retain_hosts(maps, &running_nodes)?;
         }
 
         self.leave_fast_path(maps, delta)?;
-        let tables = self.swap_tables(maps, desired, delta, specs.to_vec(), &kept)?;
+        let tables = self.swap_tables(maps, desired, delta, specs.to_vec(), &running_nodes)?;
         self.far_nodes.write(maps, &moved_backends)?;
 
         let touched = self.update_ref_counts(specs, &delta.gone, was_synced);
@@ -498,7 +502,7 @@ impl MapSync {
         let ranges_change = !was_synced || delta.restricted || self.unrouted.has_changed;
         let sources = if ranges_change { Some(self.add_sources(maps, desired)?) } else { None };
         let frontends = self.switch_frontends(maps, delta)?;
-        self.remove_affinities(maps, clients)?;
+        self.remove_affinities(maps, affinity_entries)?;
         if let Some(sources) = sources {
             self.remove_sources(maps, sources)?;
         }

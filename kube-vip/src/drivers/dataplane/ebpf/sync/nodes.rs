@@ -79,6 +79,7 @@ impl MapSync {
         senders
     }
 
+    /// Writes the entries of all hosts, detours and NAT next hops, and their indexes. Removes nothing.
     pub(super) fn add_nodes(
         &mut self,
         maps: &mut Maps,
@@ -149,7 +150,7 @@ impl MapSync {
         id
     }
 
-    /// Whether an insertion has found room.
+    /// Whether an insertion has found room. A full map is no error, but counts towards `omitted_paths`.
     fn check_inserted(
         &mut self,
         map: &'static str,
@@ -280,6 +281,7 @@ impl MapSync {
                 paths.push((name, alternate.hop4.as_ref()));
             }
         }
+        // A path that has an id has been matched already.
         paths.retain(|(name, _)| self.nodes.get(name).is_none());
 
         for &(name, hop) in &paths {
@@ -306,6 +308,7 @@ impl MapSync {
         ids
     }
 
+    /// Removes the entries and indexes that the plan no longer has, and frees their ids.
     pub(super) fn release_nodes(
         &mut self,
         maps: &mut Maps,

@@ -15,6 +15,7 @@ use crate::plan::Frontend;
 pub(super) type ProxyPods = BTreeMap<TransportAddr, BTreeSet<SocketAddr>>;
 
 impl MapSync {
+    /// Updates `proxy_pods`, and returns the changed UDP ports at which no session of the service proxy can continue.
     pub(super) fn ended_proxy_sessions(
         &mut self,
         delta: &Delta,
@@ -49,10 +50,12 @@ impl MapSync {
 
         let backends = frontend.served_by();
         let (address, number, _) = *port;
-        if backends.contains_key(&SocketAddr::new(address, number)) {
+        let is_proxy_a_backend = backends.contains_key(&SocketAddr::new(address, number));
+        if is_proxy_a_backend {
             return true;
         }
 
+        // The sessions last while one of the Pods from the time of the takeover remains.
         // A rolling update never replaces all Pods in one step.
         if let Some(mut pods) = earlier_pods {
             pods.retain(|pod| backends.contains_key(pod));
@@ -63,6 +66,7 @@ impl MapSync {
             return true;
         }
 
+        // If the port is being taken over from the proxy now, remember its Pods.
         let old = self.applied_frontends.get(port);
         if self.adoption.ports.contains(port) || old.is_some_and(|old| old.delegated.is_some()) {
             self.proxy_pods.insert(*port, backends.keys().copied().collect());

@@ -41,7 +41,8 @@ struct Affected {
 }
 
 impl MapSync {
-    /// Call this after switching the tables, so that the flows select their backends from the new ones.
+    /// Ends the UDP flows whose backend has left a changed frontend. Call this after switching the tables, so that the
+    /// flows select their backends from the new ones.
     pub(super) fn end_udp_flows(
         &mut self,
         maps: &Maps,
@@ -68,7 +69,8 @@ impl MapSync {
         Ok(())
     }
 
-    /// Conntrack would keep a flow with its old backend, or untranslated, whatever its label.
+    /// Deletes the conntrack entries of affected flows that are untranslated, or whose backend has left. Conntrack
+    /// would keep a flow with its old backend, or untranslated, whatever its label.
     fn end_translations(&self, affected: &Affected) {
         let has_rules = |frontend: &SocketAddr| {
             self.deliveries.has_rules_for(&server(Protocol::Udp, *frontend))
@@ -83,7 +85,7 @@ impl MapSync {
         });
     }
 
-    /// Call this before switching the frontends.
+    /// The UDP frontends that are about to be delivered through netfilter. Call this before switching the frontends.
     pub(super) fn udp_ports_leaving_fast_path(&self, delta: &Delta) -> BTreeSet<SocketAddr> {
         let mut ports = BTreeSet::new();
         for (port, _) in &delta.changed {
@@ -97,6 +99,8 @@ impl MapSync {
         ports
     }
 
+    /// The changed UDP frontends that may have lost a backend. At the ports in `without_proxy`, the service proxy's
+    /// sessions end too.
     fn affected_frontends(
         &self,
         desired: &DataPlane,
@@ -111,6 +115,7 @@ impl MapSync {
 
             let address = socket_address(port);
             let mut members = self.members(desired, address, frontend);
+            // The frontend's own address stands for the service proxy.
             if without_proxy.contains(port) {
                 members.backends.remove(&address);
             }
@@ -157,7 +162,8 @@ impl MapSync {
         Some(hosts)
     }
 
-    /// Draining and unreachable backends are members too.
+    /// The backends and hosts with which the flows of the frontend at `address` may continue. Draining and unreachable
+    /// backends are members too.
     fn members(&self, desired: &DataPlane, address: SocketAddr, frontend: &Frontend) -> Members {
         let mut members = Members { backends: BTreeSet::new(), hosts: BTreeSet::new() };
         for (server, backend) in frontend.served_by().iter() {
@@ -208,7 +214,8 @@ pub(super) fn end_dropped_flows(maps: &Maps, ports: &BTreeSet<SocketAddr>) -> Re
     end_other_flows::<V6>(&maps.flow_tables, ports, &passed)
 }
 
-/// `passed` has pairs of client and backend.
+/// Removes the UDP flows to `ports` that have not passed the firewall. `passed` has the client and backend of those
+/// that have.
 fn end_other_flows<V: Version>(
     tables: &FlowTables,
     ports: &BTreeSet<SocketAddr>,
@@ -251,6 +258,7 @@ impl Affected {
         self.members(frontend, protocol).is_some_and(|members| !members.backends.contains(&backend))
     }
 
+    /// Ends the local flows, stray reports and NAT flows whose backend or host is no longer a member of their frontend.
     fn end_flows<V: Version>(
         &self,
         tables: &FlowTables,
