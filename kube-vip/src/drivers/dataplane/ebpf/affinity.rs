@@ -178,10 +178,11 @@ impl Sessions {
         let Some(records) = self.0.records.get() else { return Ok(()) };
         let ports = self.ports();
 
-        // NAT flows are already replicated, so their sessions are not sent again.
-        for delivered in [true, false] {
+        // First the flows to local backends, then the NAT flows. The latter are already replicated, so their sessions
+        // are not sent again.
+        for is_local in [true, false] {
             let mut found = Vec::new();
-            records.visits(delivered, |flow, server, seen| {
+            records.visits(is_local, |flow, server, seen| {
                 if let Some(session) = session(flow, server, seen)
                     && ports.contains(&session.port)
                 {
@@ -189,10 +190,10 @@ impl Sessions {
                 }
             })?;
 
-            if !delivered {
+            if !is_local {
                 self.table_state().remove_superseded(&mut found);
             }
-            self.note(found, delivered);
+            self.note(found, is_local);
         }
 
         self.look_for_datagrams(records, ports)?;
@@ -200,7 +201,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// A UDP client that takes a new port for each request, as resolvers do, has only half-open flows.
+    /// Records the sessions of half-open UDP flows. A UDP client that takes a new port for each request, as resolvers
+    /// do, has only half-open flows.
     fn look_for_datagrams(
         &self,
         records: &Records,
@@ -221,7 +223,8 @@ impl Sessions {
         })?;
 
         self.table_state().limit_datagrams(&mut found, clock::seconds());
-        self.note(found, true);
+        let is_local = true;
+        self.note(found, is_local);
         Ok(())
     }
 
@@ -283,18 +286,20 @@ impl SessionTable {
     /// Repeats each session for the other ports of its address that [share it](crate::plan::shares_sessions).
     fn with_shared(&self, found: impl IntoIterator<Item = Session>) -> Vec<Session> {
         let mut sessions = Vec::new();
-        let mut latest = BTreeMap::new();
+        let mut last_seen_by_pod = BTreeMap::new();
         for session in found {
             let is_shared = self.ports.get(&session.port).and_then(Clients::shared_table).is_some();
             if is_shared {
                 let (vip, ..) = session.port;
-                let seen = latest.entry((vip, session.client, session.server.ip())).or_default();
+                let seen =
+                    last_seen_by_pod.entry((vip, session.client, session.server.ip())).or_default();
                 *seen = session.seen.max(*seen);
             }
             sessions.push(session);
         }
 
-        for ((vip, client, pod), seen) in latest {
+        for ((vip, client, pod), seen) in last_seen_by_pod {
+            // The map is sorted by address, so the VIP's ports follow its lowest possible key.
             let ports = self.ports.range((vip, 0, Protocol::Tcp)..);
             for (port, clients) in ports.take_while(|((address, ..), _)| *address == vip) {
                 if let Some(table) = clients.shared_table()
@@ -308,15 +313,16 @@ impl SessionTable {
         sessions
     }
 
-    /// A NAT flow has the time of its last packet, so an old connection looks like the client's latest. It must not
-    /// take the client away from a backend that serves.
+    /// Removes the NAT sessions that would move a known client away from a serving backend, or to one that does not
+    /// serve. A NAT flow has the time of its last packet, so an old connection looks like the latest.
     fn remove_superseded(&self, nat_sessions: &mut Vec<Session>) {
-        let mut serving = BTreeMap::new();
+        let mut serving_by_port = BTreeMap::new();
         nat_sessions.retain(|session| {
             let Some(clients) = self.ports.get(&session.port) else { return true };
             let Some(last) = clients.last.get(&session.client) else { return true };
 
-            let serving = serving.entry(session.port).or_insert_with(|| clients.serving_backends());
+            let serving =
+                serving_by_port.entry(session.port).or_insert_with(|| clients.serving_backends());
             let may_move = last.server == session.server || !serving.contains(&last.server);
             may_move && serving.contains(&session.server)
         });
@@ -325,7 +331,7 @@ impl SessionTable {
     /// Removes the sessions of single datagrams that have expired, or for which there is no room.
     fn limit_datagrams(&self, found: &mut Vec<Session>, now: u32) {
         let room = MAX_SESSIONS_FOR_DATAGRAMS.saturating_sub(self.count());
-        let mut new_clients = HashSet::new();
+        let mut admitted_clients = HashSet::new();
 
         found.retain(|session| {
             let Some(clients) = self.ports.get(&session.port) else { return false };
@@ -336,10 +342,10 @@ impl SessionTable {
                 return true;
             }
 
-            if new_clients.len() < room {
-                new_clients.insert((session.port, session.client));
+            if admitted_clients.len() < room {
+                admitted_clients.insert((session.port, session.client));
             }
-            new_clients.contains(&(session.port, session.client))
+            admitted_clients.contains(&(session.port, session.client))
         });
     }
 
@@ -347,21 +353,26 @@ impl SessionTable {
         self.ports.values().map(|clients| clients.last.len()).sum()
     }
 
-    /// Records sessions, and returns whether `AFFINITIES` needs an update.
-    fn record_sessions(&mut self, found: impl IntoIterator<Item = Session>, here: bool) -> bool {
+    /// Records sessions, and returns whether `AFFINITIES` needs an update. If `is_local`, their backends are on this
+    /// host, and they are queued for replication.
+    fn record_sessions(
+        &mut self,
+        found: impl IntoIterator<Item = Session>,
+        is_local: bool,
+    ) -> bool {
         let mut moved = BTreeMap::<TransportAddr, Vec<Session>>::new();
         let mut needs_update = false;
 
         for session in found {
             let Some(clients) = self.ports.get_mut(&session.port) else { continue };
-            let Some(change) = clients.record(&session, here) else { continue };
+            let Some(change) = clients.record(&session, is_local) else { continue };
 
             match change {
                 Change::Repeated => continue,
                 Change::Refreshed => {}
                 Change::Moved => moved.entry(session.port).or_default().push(session),
             }
-            if here {
+            if is_local {
                 self.news.push(session);
             }
 
@@ -372,6 +383,7 @@ impl SessionTable {
             }
         }
 
+        // A moved client needs an entry only if the table would send it to another backend.
         for (port, sessions) in moved {
             if self.ports.get(&port).is_some_and(|clients| clients.would_remap(&sessions)) {
                 self.due.insert(port);
@@ -383,6 +395,7 @@ impl SessionTable {
         needs_update
     }
 
+    /// Once there are more than [`MAX_SESSIONS`], evicts the oldest until about three quarters of that number remain.
     fn evict_oldest(&mut self) {
         // Without peers, this queue is never drained.
         self.news.truncate(MAX_SESSIONS);
@@ -397,7 +410,8 @@ impl SessionTable {
         for (port, clients) in &self.ports {
             ranks.extend(clients.last.iter().map(|(client, last)| (last.seen, *port, *client)));
         }
-        let (_, youngest_evicted, _) = ranks.select_nth_unstable(count - MAX_SESSIONS * 3 / 4);
+        let excess = count - MAX_SESSIONS * 3 / 4;
+        let (_, youngest_evicted, _) = ranks.select_nth_unstable(excess);
 
         for (port, clients) in &mut self.ports {
             clients.last.retain(|client, last| (last.seen, *port, *client) > *youngest_evicted);
@@ -408,6 +422,7 @@ impl SessionTable {
     fn expire(&mut self, now: u32) -> bool {
         let mut needs_update = false;
         for (port, clients) in &mut self.ports {
+            // A frontend that is not configured yet has no timeout.
             if clients.recipe.is_none() {
                 continue;
             }
@@ -447,7 +462,8 @@ impl Clients {
         serving.map(|entry| SocketAddr::new(entry.address, entry.port)).collect()
     }
 
-    /// Stores a session as its client's last connection; `None` if the known one takes precedence.
+    /// Stores a session as its client's last connection; `None` if the known one takes precedence. `here` is true if
+    /// its backend is on this host.
     fn record(&mut self, session: &Session, here: bool) -> Option<Change> {
         let Session { client, server, seen, .. } = *session;
         let previous = self.last.get(&client).copied();
@@ -475,8 +491,8 @@ impl Clients {
         Some(change)
     }
 
-    /// Times are whole seconds. Within one, a client has moved to the backend that still serves. The address decides
-    /// otherwise, so that all hosts agree.
+    /// Whether `session` supersedes `last`. Times are whole seconds. Within one, a client has moved to the backend that
+    /// still serves. The address decides otherwise, so that all hosts agree.
     fn is_later(&self, session: &Session, here: bool, last: &LastConnection) -> bool {
         if session.seen != last.seen || session.server == last.server {
             return (session.seen, here) > (last.seen, last.here);
@@ -492,6 +508,7 @@ impl Clients {
         recipe.entries().any(|entry| SocketAddr::new(entry.address, entry.port) == server)
     }
 
+    /// Computes the entries of the clients that the table would move, and remembers those clients in `entered`.
     fn entries(&mut self, port: TransportAddr) -> Entries {
         let mut by_client = BTreeMap::new();
         if let Some(recipe) = &self.recipe

@@ -48,7 +48,7 @@ fn pattern(address: Option<IpAddr>) -> u32 {
 }
 
 impl Capture {
-    /// The kernel skips most frames that do not contain `address`.
+    /// Switches capturing on in an instance's data plane. The kernel skips most frames that do not contain `address`.
     pub(crate) fn start(instance: &str, address: Option<IpAddr>) -> Result<Self> {
         let Some(pins) = Pins::of(instance).filter(|pins| pins.maps().exists()) else {
             return Err(DryRunError::NotPinned(Pins::all().join(instance)).into());
@@ -91,7 +91,7 @@ impl Capture {
         Ok(capture)
     }
 
-    /// Must be called at least once a second.
+    /// Keeps capturing on for another [`LIFETIME_NS`]. Must be called at least once a second.
     pub(crate) fn renew(&mut self) -> Result<()> {
         let pinned = open(&self.control_pin).ok().and_then(|map| map.info().ok());
         ensure!(
@@ -104,6 +104,7 @@ impl Capture {
         self.control.set(0, control, 0).context("failed to switch capturing on")
     }
 
+    /// Waits for the next packet of this capture.
     pub(crate) async fn next(&mut self) -> Result<CapturedPacket> {
         loop {
             let mut ready = self.ring.readable_mut().await?;
@@ -112,6 +113,7 @@ impl Capture {
             match packet {
                 // A packet that was in flight at the start still has an earlier capture's first half.
                 Some(Some(packet)) if packet.time >= self.started => return Ok(packet),
+                // The record is truncated, or from before the start.
                 Some(_) => {}
                 None => ready.clear_ready(),
             }

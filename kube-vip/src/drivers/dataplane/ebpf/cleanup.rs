@@ -34,10 +34,11 @@ pub fn remove_left<'a>(
     instance: &str,
     interfaces: impl Iterator<Item = &'a String>,
 ) -> CleanupReport {
-    let mut left = CleanupReport::default();
+    let mut report = CleanupReport::default();
 
     if let Some(pins) = Pins::of(instance).filter(Pins::exists) {
-        // The kernel detaches an unpinned link from a work queue, which can take long on a busy host.
+        // End the leases first: the kernel detaches an unpinned link from a work queue, which can take long on a busy
+        // host.
         for version in entries(&Pins::all().join(instance)) {
             let pin = version.join("LEASES");
             if pin.exists()
@@ -47,21 +48,21 @@ pub fn remove_left<'a>(
             }
         }
 
-        left.qdiscs = pins.qdiscs();
+        report.qdiscs = pins.qdiscs();
         match pins.remove() {
-            Ok(()) => left.removed.push(format!("programs, links and maps of {pins}")),
-            Err(error) => left.failed.push(format!("{pins}: {error}")),
+            Ok(()) => report.removed.push(format!("programs, links and maps of {pins}")),
+            Err(error) => report.failed.push(format!("{pins}: {error}")),
         }
     }
 
     for name in interfaces {
         match detach_clsact(name, tag(instance)) {
             Ok(false) => {}
-            Ok(true) => left.removed.push(format!("clsact filters of {name}")),
-            Err(error) => left.failed.push(format!("clsact filters of {name}: {error}")),
+            Ok(true) => report.removed.push(format!("clsact filters of {name}")),
+            Err(error) => report.failed.push(format!("clsact filters of {name}: {error}")),
         }
     }
-    left
+    report
 }
 
 /// Makes the programs stop answering for their VIPs.

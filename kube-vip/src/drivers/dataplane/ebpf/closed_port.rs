@@ -17,7 +17,7 @@ const MAX_ATTEMPTS: usize = 16;
 impl ClosedPort {
     /// Binds an ephemeral port.
     pub(crate) fn take() -> io::Result<Self> {
-        let mut last = io::Error::from(io::ErrorKind::AddrInUse);
+        let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
         for _ in 0..MAX_ATTEMPTS {
             let v4 = bound((Ipv4Addr::UNSPECIFIED, 0).into())?;
             let number = v4.local_addr()?.as_socket().map_or(0, |address| address.port());
@@ -28,10 +28,10 @@ impl ClosedPort {
                 Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {
                     return Ok(Self { number, _sockets: vec![v4] });
                 }
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     pub(crate) fn number(&self) -> u16 {

@@ -31,9 +31,12 @@ pub(crate) fn add(object: &[u8]) -> Option<Vec<u8>> {
     // The `void *` becomes the first added type, and the tag the first added name.
     let void_pointer = btf.records.len() as u32 + 1;
     let tag = btf.names.len() as u32;
+    // `struct btf_type`: a name, the kind in the high byte of a word, and the target type. Type 0 is `void`.
     let mut added = vec![0, kind::PTR << 24, 0];
 
     let mut types = btf.types.to_vec();
+    // Type ids start at 1. Each context parameter becomes a `void *`, and gets a tag that names its function and
+    // position.
     for (function, record) in (1..).zip(&btf.records) {
         for (position, offset) in contexts(&btf, record) {
             let type_id = types.get_mut(offset..)?.first_chunk_mut()?;
@@ -48,6 +51,7 @@ pub(crate) fn add(object: &[u8]) -> Option<Vec<u8>> {
 
 /// The context parameters of a global function: each one's position, and the offset of its type id.
 fn contexts(btf: &Btf<'_>, function: &Record) -> Vec<(u32, usize)> {
+    // A function's record holds its linkage in place of a count.
     if function.kind != kind::FUNC || function.count != GLOBAL {
         return Vec::new();
     }

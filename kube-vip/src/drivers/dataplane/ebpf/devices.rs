@@ -28,34 +28,35 @@ pub(crate) struct Devices {
 
 impl Devices {
     pub(crate) fn of(desired: &DataPlane) -> Self {
-        let mut all = Self { mirror: desired.mirror.unwrap_or_default(), ..Self::default() };
+        let mut contents = Self { mirror: desired.mirror.unwrap_or_default(), ..Self::default() };
 
         // There may be hundreds of tunnels. The programs need no entry for them, only `kube-vip explain` does.
         let (tunnels, ethernet): (Vec<_>, Vec<_>) =
             desired.uplinks.values().partition(|uplink| uplink.lacks_ethernet);
         for uplink in ethernet.into_iter().chain(tunnels) {
-            if uplink.lacks_ethernet && all.uplinks.len() >= MAX_UPLINKS {
+            if uplink.lacks_ethernet && contents.uplinks.len() >= MAX_UPLINKS {
                 break;
             }
-            all.add_uplink(uplink);
+            contents.add_uplink(uplink);
         }
 
         for link in desired.uplinks.values().chain(desired.reply_devices.values()) {
             if link.lacks_ethernet {
-                all.device(link.index).flags |= NO_ETHERNET;
+                contents.device(link.index).flags |= NO_ETHERNET;
             }
             if link.has_upper_uplink {
-                all.device(link.index).flags |= HAS_UPPER_UPLINK;
+                contents.device(link.index).flags |= HAS_UPPER_UPLINK;
             }
         }
         for link in desired.reply_devices.values() {
             if is_side_device(link) {
-                all.device(link.index).flags |= SIDE_DEVICE;
+                contents.device(link.index).flags |= SIDE_DEVICE;
             }
         }
-        all
+        contents
     }
 
+    /// Adds the MAC addresses of an uplink and its VIPs, and links its ports to it.
     fn add_uplink(&mut self, uplink: &plan::Uplink) {
         let own = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
         self.uplinks.insert(uplink.index, own);
@@ -91,6 +92,7 @@ impl Devices {
     }
 }
 
+/// Makes a hash map hold exactly `entries`.
 pub(crate) fn replace<K: Pod + Eq + Hash, V: Pod>(
     map: &mut maps::HashMap<MapData, K, V>,
     name: &'static str,

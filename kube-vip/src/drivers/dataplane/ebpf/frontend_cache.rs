@@ -66,6 +66,7 @@ impl FrontendCache {
         Ok(())
     }
 
+    /// Caches the frontends whose bucket is free.
     fn insert(
         &mut self,
         maps: &Maps,
@@ -82,6 +83,7 @@ impl FrontendCache {
                 ids.push(frontend.id);
                 listed.push(Listed { key: *key, frontend: *frontend });
                 buckets.push(*bucket.key());
+                // 0 marks an empty bucket.
                 bucket_values.push(frontend.id + 1);
                 bucket.insert(*key);
             }

@@ -166,6 +166,7 @@ impl HandshakeCounters {
             if is_gone(&port) {
                 sys::remove(map, UNROUTED, &key)?;
             } else if client != Address::default() {
+                // The zero address marks the client as taken.
                 sys::update(map, UNROUTED, &key, &Address::default())?;
                 clients.push((port, client.to_ip()));
             }

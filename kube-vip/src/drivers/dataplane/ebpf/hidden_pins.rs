@@ -61,7 +61,8 @@ pub(crate) async fn find(instance: &str, mut ifindexes: impl Iterator<Item = u32
 /// Whether an interface has a program that no visible pin explains.
 fn has_hidden_program(ifindex: u32, has_xdp: bool) -> bool {
     let visible = Pins::attached_programs(TCX_EGRESS, ifindex);
-    let at_tcx = sys::tcx_programs(ifindex, false).unwrap_or_default();
+    let is_ingress = false;
+    let at_tcx = sys::tcx_programs(ifindex, is_ingress).unwrap_or_default();
 
     let has_hidden_xdp = has_xdp && !Pins::has_xdp_link(ifindex);
     has_hidden_xdp || at_tcx.iter().any(|id| !visible.contains(id))

@@ -71,13 +71,14 @@ impl PreviousTable {
         }
 
         // The connections of further hosts are found by their stray reports.
+        // The first host becomes each slot's node and the rest its history. Node 0 means none.
         hosts.resize(DEPTH + 1, 0);
         let history = History(std::array::from_fn(|index| hosts[index + 1]));
         Self(vec![PreviousSlot { history, node: hosts[0], was_here }; slots as usize])
     }
 
-    /// Adds to the history of each slot that `nodes` gives to this host its host in `standbys`. Peers send new
-    /// connections there while this host is silent, which it may never notice.
+    /// For each slot that `nodes` gives to this host, adds the slot's host in `standbys` to its history, if there is
+    /// room. Peers send new connections there while this host is silent, which it may never notice.
     pub(crate) fn add_standbys(&mut self, nodes: &[u16], standbys: &[u16]) {
         for ((slot, &node), &standby) in self.0.iter_mut().zip(nodes).zip(standbys) {
             if node != THIS_NODE || slot.history.names(standby) {
@@ -132,8 +133,9 @@ impl PreviousTable {
 
         for ((old, slot), node) in self.0.iter().zip(slots).zip(nodes) {
             let key = (*old, *slot, *node);
-            let hosts = u32::from(old.node) * 37 + u32::from(old.history.0[0]) * 101;
-            let entry = &mut cache[(slot.backend() + hosts) as usize % 256];
+            // Any cheap hash will do, because a hit is confirmed by the whole key.
+            let hosts_hash = u32::from(old.node) * 37 + u32::from(old.history.0[0]) * 101;
+            let entry = &mut cache[(slot.backend() + hosts_hash) as usize % 256];
 
             if let Some((cached_key, cached_slot, past)) = entry
                 && *cached_key == key

@@ -41,7 +41,7 @@ pub(crate) struct Interfaces {
     /// A previous agent's programs have been removed from unused interfaces.
     swept: bool,
     /// Skips checking for detached programs until the next audit, because listing filters takes the RTNL lock.
-    is_trusted: bool,
+    is_audited: bool,
 }
 
 /// The programs to attach, and where to pin their links.
@@ -82,11 +82,12 @@ impl Interfaces {
 
         self.update_fallback(desired);
         self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
-        self.bridge_ports.attach(&mut context, &ports, !self.is_trusted);
+        let is_audit = !self.is_audited;
+        self.bridge_ports.attach(&mut context, &ports, is_audit);
 
         // Attach the primary uplink last: once it answers probes, peers forward packets on all links.
         let local = desired.nodes.values().find(|node| node.local);
-        let primary_index = local.and_then(|node| node.hop(true)).map(|hop| hop.interface);
+        let primary_index = local.and_then(|node| node.hop4.as_ref()).map(|hop| hop.interface);
         let (primary, others): (Vec<_>, Vec<_>) =
             wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == primary_index);
         for (name, (uplink, role)) in others.into_iter().chain(primary) {
@@ -104,7 +105,7 @@ impl Interfaces {
             }
         }
 
-        if !self.is_trusted
+        if is_audit
             && !self.uses_xdp()
             && let Some(pins) = context.pins
         {
@@ -114,7 +115,7 @@ impl Interfaces {
             self.disable_lro();
         }
 
-        self.is_trusted = true;
+        self.is_audited = true;
         Ok(())
     }
 
@@ -141,7 +142,8 @@ impl Interfaces {
         }
     }
 
-    /// XDP could not send a NAT reply to a side device: bridges and most drivers drop such frames.
+    /// Whether all uplinks run the balancer at TC. XDP could not send a NAT reply to a side device: bridges and most
+    /// drivers drop such frames.
     fn uses_only_tc(&self, desired: &DataPlane) -> bool {
         desired.uplinks.iter().all(|(name, uplink)| {
             let planned = self.with_fallback(name, uplink);
@@ -153,7 +155,7 @@ impl Interfaces {
 
     /// Makes the next [`apply`](Self::apply) reattach programs that another process has detached.
     pub(crate) fn audit(&mut self) {
-        self.is_trusted = false;
+        self.is_audited = false;
     }
 
     /// Makes the next [`apply`](Self::apply) switch to reloaded programs. The old ones stay attached until then.
@@ -208,6 +210,7 @@ impl Interfaces {
         }
     }
 
+    /// Creates or refreshes an interface's attachment, and logs any change.
     fn attach(&mut self, context: &mut AttachContext<'_>, name: &str, uplink: &Uplink, role: Role) {
         let mut uplink = self.with_fallback(name, uplink);
         if role == Role::Replies && is_side_device(&uplink) && !self.serves_side_devices {
@@ -246,7 +249,7 @@ impl Interfaces {
         target: &Target<'_>,
         uplink: Uplink,
     ) {
-        let was_detached = !self.is_trusted && attachment.drop_detached_links(target);
+        let was_detached = !self.is_audited && attachment.drop_detached_links(target);
         if was_detached {
             warn!(
                 interface = target.name,
@@ -258,14 +261,15 @@ impl Interfaces {
         if was_detached || must_retry || attachment.uplink != uplink {
             attachment.uplink = uplink;
             attachment.attach(object, target);
-        } else if !self.is_trusted {
+        } else if !self.is_audited {
             attachment.restore_order(object, target);
         }
     }
 
-    /// Looks for the obstacles to native XDP that only files show.
+    /// Sets `fallback` if an uplink has an obstacle to native XDP that only files show.
     fn update_fallback(&mut self, desired: &DataPlane) {
         for (name, uplink) in &desired.uplinks {
+            // A fallback that was due only to having nothing to balance ends once the plan allows XDP.
             if uplink.xdp == XdpMode::Auto {
                 self.fallback.take_if(|(_, reason)| reason == NOT_BALANCING);
             }
@@ -287,6 +291,7 @@ impl Interfaces {
         }
     }
 
+    /// An uplink's plan after any fallback: `auto` becomes TC, and an inherited native program no longer stays.
     fn with_fallback(&self, name: &str, uplink: &Uplink) -> Uplink {
         let reason = match &self.fallback {
             None => return uplink.clone(),
@@ -350,6 +355,7 @@ fn log_attachment(name: &str, attachment: &Attachment, role: Role) {
         Egress::None => "none",
     };
 
+    // At TC, a reason that only explains the choice of hook is no fault.
     let is_healthy =
         attachment.ingress == Ingress::Tc && attachment.reason == attachment.hook_reason;
     match &attachment.reason {

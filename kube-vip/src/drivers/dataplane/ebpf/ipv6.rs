@@ -78,7 +78,7 @@ impl Ipv6Upgrade {
         let limits = limits.clone();
         self.loading = None;
 
-        let refused = match result {
+        let reason = match result {
             Ok(Ok(object)) => {
                 self.refused = None;
                 return Some(Loaded { object: Box::new(object), limits });
@@ -87,7 +87,7 @@ impl Ipv6Upgrade {
             Err(error) => error.to_string(),
         };
         self.refused =
-            Some(format!("failed to load the programs with IPv6; only IPv4 is served: {refused}"));
+            Some(format!("failed to load the programs with IPv6; only IPv4 is served: {reason}"));
         self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
         None
     }

@@ -40,6 +40,7 @@ pub(crate) struct Kernel {
 }
 
 impl Kernel {
+    /// Loads the programs, or uses the preloaded ones, and continues with a previous agent's maps if there are any.
     pub(crate) fn open(
         instance: &str,
         limits: &Limits,
@@ -58,10 +59,10 @@ impl Kernel {
 
         let mut inheritance = Inheritance::Nothing;
         if preloaded.is_none()
-            && let Some(found) = &pins
+            && let Some(existing_pins) = &pins
         {
-            inheritance = inherit(found, &limits, hook, tag)?;
-            if let Err(error) = found.create() {
+            inheritance = inherit(existing_pins, &limits, hook, tag)?;
+            if let Err(error) = existing_pins.create() {
                 warn!(%error, "failed to create the pin directory; the data plane stops when the agent exits");
                 pins = None;
             }
@@ -269,7 +270,7 @@ pub(crate) fn clear(instance: &str) {
 pub(crate) fn publish_xdp_program(object: &mut Object, left: &[PathBuf], pins: &Pins) {
     let replaces_one = left.iter().any(|place| place.join(xdp_chain::PROGRAM).exists());
     let is_needed = object.has_xdp() || replaces_one;
-    if !object.hands_on || !is_needed {
+    if !object.has_tail_calls || !is_needed {
         return;
     }
 
@@ -284,7 +285,7 @@ fn replace_xdp_program(object: &mut Object, left: &[PathBuf], pins: &Pins) -> an
     Ok(())
 }
 
-/// Whether the pinned maps have the required layout and sizes.
+/// Whether the pinned maps have the required layout and sizes. Pins the layout description if it is missing.
 fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError> {
     let wanted = Unloaded::make(limits)?;
     let layout = wanted.layout();

@@ -33,6 +33,7 @@ pub fn living(instance: &str) -> Option<RunningAgent> {
     places.iter().find_map(|place| find_clock_writer(&place.join("CLOCK")))
 }
 
+/// Finds the agent that updates the clock pinned at this path.
 fn find_clock_writer(clock: &Path) -> Option<RunningAgent> {
     let data = MapData::from_pin(clock).ok()?;
     let id = map_info(data.fd().as_fd(), "CLOCK").ok()?.id;
@@ -48,6 +49,7 @@ fn find_clock_writer(clock: &Path) -> Option<RunningAgent> {
         return Some(RunningAgent { pid: Some(pid) });
     }
 
+    // The agent may be in another PID namespace, or have just exited. Only a tick of the clock tells which.
     let until = Instant::now() + HEARTBEAT_TIMEOUT;
     while Instant::now() < until {
         if read()? != first {

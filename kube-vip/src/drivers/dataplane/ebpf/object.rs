@@ -99,7 +99,7 @@ pub struct Object {
     pub programs: Ebpf,
     pub maps: Maps,
     /// Whether the XDP program can tail-call the next instance's program.
-    pub(crate) hands_on: bool,
+    pub(crate) has_tail_calls: bool,
     originals: Originals,
 }
 
@@ -143,6 +143,7 @@ impl Object {
         Self::load_object(object, Hook::Xdp, limits, pins)
     }
 
+    /// Loads an object with tail calls, or without them if the kernel refuses.
     fn load_object(
         object: &[u8],
         hook: Hook,
@@ -155,15 +156,17 @@ impl Object {
         }
     }
 
+    /// Creates or reopens the maps, and loads the programs for `hook`. Reuses those that a previous agent of this build
+    /// has verified.
     fn load_as(
         object: &[u8],
         limits: &Limits,
         pins: Option<&PathBuf>,
         hook: Hook,
-        hands_on: bool,
+        has_tail_calls: bool,
     ) -> Result<Self, LoadError> {
         let mut loader = loader(limits);
-        set_flag(&mut loader, "HAS_TAIL_CALLS", hands_on);
+        set_flag(&mut loader, "HAS_TAIL_CALLS", has_tail_calls);
         if let Some(pins) = pins {
             loader.map_pin_path(capture::SECTION, pins.join(capture::PIN));
             for name in maps::names() {
@@ -173,7 +176,7 @@ impl Object {
 
         let mut programs = loader.load(object)?;
 
-        let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls: hands_on };
+        let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls };
         let originals = match pins {
             Some(pins) => verified::reuse(&mut programs, hook, variant, pins),
             None => Originals::new(),
@@ -196,12 +199,12 @@ impl Object {
         }
 
         memory::return_freed();
-        Ok(Self { maps, programs, hands_on, originals })
+        Ok(Self { maps, programs, has_tail_calls, originals })
     }
 
     /// Lets the next agent reuse the programs, which were loaded with `limits` and the maps in `maps`.
     pub(crate) fn pin_programs(&self, limits: &Limits, maps: &Path) {
-        let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls: self.hands_on };
+        let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls: self.has_tail_calls };
         verified::pin(&self.programs, variant, maps);
     }
 
@@ -250,6 +253,7 @@ impl Object {
     /// Makes the next use of a classifier load another copy of it. Links keep the present one.
     pub(crate) fn unload_classifier(&mut self, direction: Direction) -> Result<(), LoadError> {
         let name = direction.program();
+        // A program that was opened from its pin cannot be loaded again, but its original can.
         if let Some(original) = self.originals.remove(name)
             && let Some(program) = self.programs.program_mut(name)
         {
@@ -283,6 +287,7 @@ const NO_BTF: &str = "btf_vmlinux is malformed";
 
 /// Loads the ingress and egress programs in parallel, to shorten verification.
 fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
+    // For TC, a small XDP program checks the kernel features that the balancer would need at XDP.
     let xdp_name = if hook == Hook::Xdp { XDP } else { CHECK };
 
     let mut xdp = None;
@@ -323,7 +328,8 @@ fn load_tc(name: &'static str, program: &mut SchedClassifier) -> Result<(), Load
     program.load().map_err(|error| load_error(name, &error))
 }
 
-/// An `EINVAL` without a verifier log means that the kernel does not know the multi-buffer flag.
+/// Loads the program unless it is loaded. An `EINVAL` without a verifier log means that the kernel does not know the
+/// multi-buffer flag.
 fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
     if program.fd().is_ok() {
         return Ok(());

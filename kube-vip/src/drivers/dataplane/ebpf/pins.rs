@@ -243,6 +243,7 @@ impl Pins {
             }
         }
 
+        // An interrupted takeover is the newest, so it goes to the end.
         left.sort_by_key(|Leftover(directory)| *directory == last);
         Ok(left)
     }
@@ -451,7 +452,8 @@ fn close(directory: &Path) -> io::Result<()> {
         };
     }
 
-    if found.mode() & 0o077 == 0 {
+    let is_private = found.mode() & 0o077 == 0;
+    if is_private {
         return Ok(());
     }
     match std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o700)) {

@@ -61,6 +61,7 @@ impl PreloadTask {
         let runtime = Handle::current();
 
         let task = spawn_blocking(move || {
+            // The previous load uses the same directory, so it must end first.
             drop(runtime.block_on(previous));
             if let Err(error) = task_pins.empty() {
                 debug!(%error, "failed to preload the programs");

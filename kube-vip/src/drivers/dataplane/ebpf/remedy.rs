@@ -39,7 +39,7 @@ fn is_denied(error: &LoadError) -> bool {
         .any(|cause| cause.kind() == io::ErrorKind::PermissionDenied)
 }
 
-/// Returns the advice; `None` if no privilege is missing.
+/// Returns advice on how to enable eBPF; `None` if no privilege is missing.
 pub(crate) fn find() -> Option<String> {
     if is_in_user_namespace() {
         return Some("run the agent on the host, in a VM or in a privileged container".into());
@@ -48,6 +48,7 @@ pub(crate) fn find() -> Option<String> {
         return Some(advice(Pins::is_bpffs_mounted(), root::find(None).is_ok()));
     }
 
+    // The only remaining obstacle is a limit on locked memory.
     locked_memory::binding_limit()?;
     let advice = "grant the capability SYS_RESOURCE (in a manifest: securityContext.capabilities.add), \
                   or use Linux 5.11 or newer";

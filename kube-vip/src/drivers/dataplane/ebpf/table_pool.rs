@@ -31,23 +31,29 @@ impl TablePool {
     /// Adopts a previous agent's chunks.
     pub(crate) fn recover(&mut self, maps: &Maps, pins: &TablePins) -> Result<(), SysError> {
         self.chunks = pins.chunks();
-        let cells = self.chunks.len() as u32 * CHUNK_CELLS;
+        let cell_count = self.chunks.len() as u32 * CHUNK_CELLS;
 
         let mut used = HashSet::new();
-        let mut lost = Vec::new();
+        let mut lost_frontends = Vec::new();
         sys::read_batches(maps.pool_cells.as_fd(), "POOL_CELLS", |ids: &[u32], values: &[u32]| {
             for (id, value) in ids.iter().zip(values) {
+                // `POOL_CELLS` holds the cell plus one, so that 0 means none.
                 let Some(cell) = value.checked_sub(1) else { continue };
                 used.insert(cell);
-                if cell >= cells {
-                    lost.push(*id);
+                if cell >= cell_count {
+                    lost_frontends.push(*id);
                 }
             }
         })?;
-        self.retired = (0..cells).filter(|cell| !used.contains(cell)).collect();
+        self.retired = (0..cell_count).filter(|cell| !used.contains(cell)).collect();
 
         // A chunk without a pin will be replaced, and its cells given to other frontends.
-        sys::update_batch(maps.pool_cells.as_fd(), "POOL_CELLS", &lost, &vec![0_u32; lost.len()])
+        sys::update_batch(
+            maps.pool_cells.as_fd(),
+            "POOL_CELLS",
+            &lost_frontends,
+            &vec![0_u32; lost_frontends.len()],
+        )
     }
 
     /// A frontend's table, if it is pooled.
@@ -82,12 +88,14 @@ impl TablePool {
                 outdated.push(id);
             }
 
+            // `POOL_CELLS` holds the cell plus one, so that 0 means none.
             let value = new.map_or(0, |cell| cell + 1);
             sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", &id, &value)?;
             self.retired.extend(old);
         }
 
         if !outdated.is_empty() {
+            // Rewriting a chunk waits for the running programs, which may still look for the old maps.
             self.install_from(maps, self.chunks.len() - 1)?;
             sys::remove_batch(own_maps, "TABLES_SIZED", &outdated)?;
             for id in outdated {
@@ -105,6 +113,7 @@ impl TablePool {
         Ok(Some(cell))
     }
 
+    /// Ensures that this many cells are free, by adding chunks and freeing the retired cells.
     fn reserve(&mut self, maps: &Maps, pins: &TablePins, cells: usize) -> Result<(), SysError> {
         if self.free.len() >= cells {
             return Ok(());
@@ -118,6 +127,8 @@ impl TablePool {
             self.retired.extend(index * CHUNK_CELLS..(index + 1) * CHUNK_CELLS);
         }
 
+        // Install the chunks that `POOL` lacks. The last one is always written, because only a write frees retired
+        // cells.
         let mut first = self.chunks.len() - 1;
         while first > 0 && sys::inner_id(maps.pool.as_fd(), "POOL", first as u32 - 1)?.is_none() {
             first -= 1;

@@ -123,6 +123,7 @@ impl TableSpec {
 
     /// Computes only [`Table::nodes`].
     pub(crate) fn nodes(&self) -> Vec<u16> {
+        // If all serving backends are on one node, the table need not be computed.
         let mut serving = self.entries().take(MAX_MEMBERS).filter(|entry| entry.weight > 0);
         let first = serving.next().map_or(0, |entry| entry.node);
         if serving.all(|entry| entry.node == first) {

@@ -9,7 +9,8 @@ use crate::drivers::dataplane::sysctl::parameters::{IPV4, read};
 use crate::plan::DataPlane;
 use crate::view::Link;
 
-/// `links` must have been read after the agent removed its addresses.
+/// Whether this host has no grant, and no assigned VIP for which its kernel would answer on an uplink. `links` must
+/// have been read after the agent removed its addresses.
 pub(crate) fn is_vacated(desired: &DataPlane, links: &BTreeMap<String, Link>) -> bool {
     if desired.vips.values().any(|vip| vip.grant.is_some()) {
         return false;

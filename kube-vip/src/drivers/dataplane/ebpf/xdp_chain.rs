@@ -206,6 +206,8 @@ impl ChainPosition {
         self.leave_among(&members())
     }
 
+    /// Hands the instance's link to its successor, or removes it if there is none, and closes the gap in the chain. The
+    /// caller holds the lock.
     fn leave_among(&self, members: &[Member]) -> Result<(), ChainError> {
         let Some(own) = self.member(members) else {
             // Without a pinned program, the instance has no successor.
@@ -216,12 +218,12 @@ impl ChainPosition {
         };
 
         for link in own.links(self.ifindex) {
-            if let Some(heir) = own.successor(members, self.ifindex)
+            if let Some(successor) = own.successor(members, self.ifindex)
                 && let Some(name) = link.file_name()
                 && !pins::is_detached(&link)
             {
-                sys::update_link(&link, heir.program.as_fd())?;
-                fs::rename(&link, heir.place.join(name))
+                sys::update_link(&link, successor.program.as_fd())?;
+                fs::rename(&link, successor.place.join(name))
                     .map_err(|error| ChainError::pins(&link, error))?;
             } else {
                 remove_link(&link)?;
@@ -229,9 +231,10 @@ impl ChainPosition {
         }
 
         for ifindex in receivers(self.ifindex) {
-            let heir = own.successor(members, ifindex).map(|heir| heir.program.as_fd());
+            let successor =
+                own.successor(members, ifindex).map(|successor| successor.program.as_fd());
             for predecessor in members.iter().filter(|member| member.precedes(own, ifindex)) {
-                predecessor.put(ifindex, heir)?;
+                predecessor.put(ifindex, successor)?;
             }
             own.put(ifindex, None)?;
         }
@@ -287,6 +290,7 @@ pub(crate) fn replace_predecessor(
 
     for old in members.iter().filter(|member| left.contains(&member.place)) {
         for ifindex in known_interfaces(directory) {
+            // An old program in another directory has its own `NEXT` map, whose entries must be carried over.
             if old.place != directory
                 && let Some(successor) = old.successor(&members, ifindex)
             {

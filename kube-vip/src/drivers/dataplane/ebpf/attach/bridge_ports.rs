@@ -40,7 +40,8 @@ impl BridgePorts {
         }
     }
 
-    /// An audit also retries failures, and replaces programs that another process has detached.
+    /// Attaches the program to the `wanted` ports that have not been tried yet. An audit also retries failures, and
+    /// replaces programs that another process has detached.
     pub(crate) fn attach(
         &mut self,
         context: &mut AttachContext<'_>,

@@ -71,6 +71,7 @@ impl Filters {
         program: &mut SchedClassifier,
     ) -> Result<SchedClassifierLink, ProgramError> {
         match self.own().next() {
+            // No priority is earlier, but the newest filter within one leads. That filter needs the other handle.
             Some(own) if own.priority == FIRST => self.add(program, FIRST, !own.handle),
             Some(own) if self.order() == Order::First => {
                 self.add(program, own.priority - 1, self.tag)

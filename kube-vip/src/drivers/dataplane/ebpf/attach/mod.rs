@@ -164,6 +164,7 @@ impl Attachment {
         }
     }
 
+    /// Attaches the balancer, and records whether the driver has reset the link because of XDP.
     fn attach_uplink(&mut self, object: &mut Object, target: &Target<'_>) {
         let losses_before = carrier_losses(target.name);
         let was_native =
@@ -193,8 +194,9 @@ impl Attachment {
         self.hook_reason = result.err().map(|error| format!("{error:#}"));
     }
 
-    /// LRO merges segments irreversibly, so the result could not be forwarded. The kernel switches it off for its own
-    /// forwarding too, and never on again (net/core/dev.c, `dev_disable_lro`).
+    /// Switches LRO off on an interface and the devices below it. LRO merges segments irreversibly, so the result could
+    /// not be forwarded. The kernel switches it off for its own forwarding too, and never on again (net/core/dev.c,
+    /// `dev_disable_lro`).
     pub(crate) fn disable_lro(&mut self, name: &str) {
         const LRO: &str = "rx-lro";
 
@@ -214,13 +216,15 @@ impl Attachment {
         }
     }
 
-    /// Returns why the hook is not native XDP. The new hook is attached before the old one is detached: a packet of an
-    /// established connection may pass both, but the kernel would reset one that passes neither.
+    /// Moves the balancer to the planned hook, and returns the reason if that is not XDP. The new hook is attached
+    /// before the old one is detached: a packet of an established connection may pass both, but the kernel would reset
+    /// one that passes neither.
     fn attach_balancer(
         &mut self,
         object: &mut Object,
         target: &Target<'_>,
     ) -> Result<Option<String>> {
+        // Detaching an earlier agent's native program might reset the link.
         let stays_native = self.uplink.xdp == XdpMode::Tc
             && self.uplink.keeps_native
             && xdp::pinned_mode(target) == Some(Ingress::Native);
@@ -259,6 +263,7 @@ impl Attachment {
         }
     }
 
+    /// Attaches the balancer at XDP in `mode`, replacing a program in the other mode.
     fn use_xdp(&mut self, object: &mut Object, target: &Target<'_>, mode: Ingress) -> Result<()> {
         let current = self.xdp.as_ref().map(|link| link.mode).or_else(|| xdp::pinned_mode(target));
         if current.is_some_and(|current| current != mode) {
@@ -303,7 +308,7 @@ impl Attachment {
 
         if behind.is_empty() {
             self.order_error = None;
-        } else if self.moved.is_some_and(|(at, delay)| at.elapsed() < delay) {
+        } else if self.moved.is_some_and(|(moved_at, backoff)| moved_at.elapsed() < backoff) {
             self.order_error
                 .get_or_insert_with(|| format!("{BEHIND}, and keeps taking that position"));
         } else {
@@ -317,7 +322,8 @@ impl Attachment {
         self.summarize();
     }
 
-    /// Each move runs the verifier, and the other product may insist on being first too.
+    /// Doubles the backoff between moves, or resets it after a long time without one. Each move runs the verifier, and
+    /// the other product may insist on being first too.
     fn delay_next_move(&mut self) {
         let delay = match self.moved {
             Some((at, delay)) if at.elapsed() < 2 * MAX_MOVE_DELAY => MAX_MOVE_DELAY.min(2 * delay),

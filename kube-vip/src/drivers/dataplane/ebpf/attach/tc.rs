@@ -71,7 +71,8 @@ impl TcLink {
         Self::attach_clsact(program, target, direction)
     }
 
-    /// `None` if TCX is unavailable, as before Linux 6.6.
+    /// Takes over an earlier agent's TCX link, or attaches at the front. `None` if TCX is unavailable, as before Linux
+    /// 6.6.
     fn attach_tcx(
         program: &mut SchedClassifier,
         target: &Target<'_>,
@@ -92,6 +93,7 @@ impl TcLink {
         Ok(Some(Self { direction, handle, added_qdisc: false }))
     }
 
+    /// Installs the program as a clsact filter, and adds the qdisc if it is missing.
     fn attach_clsact(
         program: &mut SchedClassifier,
         target: &Target<'_>,
@@ -110,6 +112,7 @@ impl TcLink {
         }
 
         let link = Filters::read(target.name, direction, target.tag)?.install(program)?;
+        // The filter replaces any TCX link of an earlier agent.
         if let Some(tcx_pin) = pin(target, direction) {
             let _ = fs::remove_file(tcx_pin);
         }
@@ -120,7 +123,8 @@ impl TcLink {
         matches!(self.handle, Handle::Tcx { .. })
     }
 
-    /// Queries the kernel. A failed query counts as no change.
+    /// Asks the kernel for the program's position in its chain. A failed query counts as [`Order::First`], which needs
+    /// no repair.
     pub(super) fn order(&self, target: &Target<'_>) -> Order {
         let Handle::Tcx { program, .. } = self.handle else {
             let filters = Filters::read(target.name, self.direction, target.tag);
@@ -185,7 +189,8 @@ impl TcLink {
 
 /// Why the egress program cannot be attached to an interface, if that is known in advance.
 pub(crate) fn egress_attach_error(name: &str, ifindex: u32) -> Option<String> {
-    let has_tcx = !is_clsact_forced() && sys::tcx_programs(ifindex, false).is_ok();
+    let is_ingress = false;
+    let has_tcx = !is_clsact_forced() && sys::tcx_programs(ifindex, is_ingress).is_ok();
     (!has_tcx && has_ingress_qdisc(ifindex)).then(|| ingress_qdisc_error(name))
 }
 

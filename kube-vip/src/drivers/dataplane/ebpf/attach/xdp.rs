@@ -26,6 +26,7 @@ pub(super) struct XdpLink {
 impl XdpLink {
     /// Attaches the program, or replaces that of an earlier agent.
     pub(super) fn attach(object: &mut Object, target: &Target<'_>, mode: Ingress) -> Result<Self> {
+        // The first use loads the program. Only then can it be published.
         object.xdp()?;
         if let Some(pins) = target.pins {
             publish_xdp_program(object, std::slice::from_ref(pins.maps()), pins);
@@ -55,6 +56,7 @@ impl XdpLink {
         Ok(Self { mode, position, link: Some(link) })
     }
 
+    /// Joins the chain of the instance that occupies the hook, and takes on its mode.
     fn share(position: Option<ChainPosition>) -> Result<Self> {
         let first_hook = match &position {
             Some(position) => {

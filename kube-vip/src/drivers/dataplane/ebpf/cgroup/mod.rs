@@ -74,7 +74,7 @@ impl Sockets {
 
         if clients.whose == LocalClients::None {
             self.detach();
-            remove_others(pins, None);
+            remove_other_cgroup_links(pins, None);
             self.reason = Some("localClients: none".to_owned());
         } else {
             self.attach(object, pins, clients);
@@ -102,6 +102,7 @@ impl Sockets {
         }
     }
 
+    /// Attaches the programs to the cgroup for `clients`, leaving any other. Sets `reason` on a failure or limitation.
     fn attach(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
         let found = root::find(clients.cgroup.as_deref());
         if self.attached.is_some() && found.as_deref().ok() != self.cgroup() {
@@ -115,7 +116,7 @@ impl Sockets {
                     memory::return_freed();
                 }
                 Err(reason) => {
-                    remove_others(pins, None);
+                    remove_other_cgroup_links(pins, None);
                     self.reason = Some(reason);
                     return;
                 }
@@ -145,12 +146,12 @@ impl Attached {
         let error = |error: std::io::Error| format!("{}: {error}", cgroup.display());
         let directory = File::open(cgroup).map_err(error)?;
         // The inode number is the cgroup id (kernfs).
-        let number = directory.metadata().map_err(error)?.ino();
-        remove_others(pins, Some(number));
+        let cgroup_id = directory.metadata().map_err(error)?.ino();
+        remove_other_cgroup_links(pins, Some(cgroup_id));
 
         let mut attached = Self { cgroup: cgroup.to_owned(), links: Vec::new() };
         for name in PROGRAMS {
-            let pin = pins.map(|pins| pins.socket_link(name, number));
+            let pin = pins.map(|pins| pins.socket_link(name, cgroup_id));
             match attach(object, name, &directory, pin.as_deref()) {
                 Ok(link) => attached.links.push(link),
                 Err(error) => {
@@ -177,6 +178,7 @@ impl Attached {
     }
 }
 
+/// Attaches one program to the cgroup `directory`, through a previous agent's link at `pin` if that still works.
 fn attach(
     object: &mut Object,
     name: &'static str,
@@ -228,7 +230,7 @@ fn hint(error: &aya::programs::ProgramError) -> &'static str {
 }
 
 /// Removes a previous agent's links to any cgroup other than `cgroup`.
-fn remove_others(pins: Option<&Pins>, cgroup: Option<u64>) {
+fn remove_other_cgroup_links(pins: Option<&Pins>, cgroup: Option<u64>) {
     let Some(pins) = pins else {
         return;
     };

@@ -50,6 +50,8 @@ fn classify(path: &Path) -> CgroupKind {
 /// The standard cgroup mount point.
 const DEFAULT_MOUNT: &str = "/sys/fs/cgroup";
 
+/// Selects the hierarchy's root among the cgroup2 `mounts`, or else a subtree that our manifest has mounted. The error
+/// says what to mount.
 fn choose(mounts: &[PathBuf], classify: impl Fn(&Path) -> CgroupKind) -> Result<PathBuf, String> {
     if let Some(root) = mounts.iter().find(|mount| classify(mount) == CgroupKind::Root) {
         return Ok(root.clone());

@@ -145,7 +145,8 @@ impl FlowState {
         self.copy()
     }
 
-    /// Whether the program wrote a key that is taken in the live maps. If so, it must run again.
+    /// Whether the program wrote a key that is taken in the live maps. If so, this copies the live entries, and the
+    /// program must run again.
     pub(super) fn has_missed(&mut self) -> Result<bool, SysError> {
         let mut has_missed = self.by_tuple.query_new_keys()?;
         has_missed |= self.by_client.query_new_keys()?;

@@ -131,23 +131,25 @@ impl Live {
         let affinity: Option<Affinity> =
             if has_affinity { self.get("AFFINITIES", &client)? } else { None };
         let pooled = self.pooled_slot(id, slot)?;
-        let outer = if slots == DEFAULT_TABLE_SLOTS { "TABLES" } else { "TABLES_SIZED" };
-        let table = sys::inner_id(self.map(outer)?.as_fd(), outer, id)?;
+        let outer_name = if slots == DEFAULT_TABLE_SLOTS { "TABLES" } else { "TABLES_SIZED" };
+        let table_map_id = sys::inner_id(self.map(outer_name)?.as_fd(), outer_name, id)?;
 
+        // An affinity entry overrides the table, and a pooled table overrides the frontend's own map.
         let backend = if let Some(affinity) = affinity {
             self.backend_in(affinity.slot)?
         } else if let Some(pooled) = pooled {
             self.backend_in(pooled)?
-        } else if let Some(table) = table {
-            self.backend(id, table, slot)?
+        } else if let Some(table_map_id) = table_map_id {
+            self.backend(id, table_map_id, slot)?
         } else {
             None
         };
         Ok(Some(TableLookup { slot, slots, backend, stays: affinity.is_some() }))
     }
 
-    /// `None` unless the frontend's table is pooled.
+    /// Reads a slot of frontend `id`; `None` unless its table is pooled.
     fn pooled_slot(&self, id: u32, slot: u32) -> Result<Option<Slot>, SysError> {
+        // `POOL_CELLS` holds the cell plus one, so that 0 means none.
         let number: Option<u32> = self.get("POOL_CELLS", &id)?;
         let Some(cell) = number.and_then(|number| number.checked_sub(1)) else { return Ok(None) };
         let Some(chunk) = self.tables.chunk(cell / CHUNK_CELLS) else { return Ok(None) };

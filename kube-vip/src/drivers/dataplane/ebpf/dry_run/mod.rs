@@ -149,6 +149,7 @@ impl DryRun {
         interface: u32,
     ) -> Result<Outcome, DryRunError> {
         self.memory.begin(flow)?;
+        // A run may touch live entries that were not copied yet. It is then repeated with them.
         loop {
             let outcome = self.run_once(frame, interface)?;
             if !self.memory.has_missed()? {
@@ -157,7 +158,12 @@ impl DryRun {
         }
     }
 
+    /// Runs the program on a frame, with the flow state that has been copied so far.
     fn run_once(&mut self, frame: &[u8], interface: u32) -> Result<Outcome, DryRunError> {
+        const XDP_PASS: u32 = 2;
+        const XDP_TX: u32 = 3;
+        const XDP_REDIRECT: u32 = 4;
+
         let mut out = vec![0; frame.len() + MAX_GROWTH];
         let context = context(frame.len() as u32, interface);
         let options = TestRunOptions {
@@ -172,9 +178,9 @@ impl DryRun {
         out.truncate(result.data_size_out as usize);
 
         let action = match result.return_value {
-            2 => Action::Pass,
-            3 => Action::Transmit,
-            4 => Action::Redirect,
+            XDP_PASS => Action::Pass,
+            XDP_TX => Action::Transmit,
+            XDP_REDIRECT => Action::Redirect,
             _ => Action::Drop,
         };
         Ok(Outcome { action, frame: out, counted: self.take_counted() })

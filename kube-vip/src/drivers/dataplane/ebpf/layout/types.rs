@@ -32,6 +32,7 @@ impl Type {
         match record.kind {
             kind::INT | kind::ENUM | kind::ENUM64 => Some(Self::Number { size }),
             kind::ARRAY => {
+                // `struct btf_array`: the element type, the index type and the length.
                 let element = btf.word(record.data)?;
                 let length = btf.word(record.data + 8)? as usize;
                 Some(Self::Array { element, length })
@@ -87,9 +88,22 @@ impl<'a> Types<'a> {
         self.types.get((number as usize).checked_sub(1)?)
     }
 
-    fn add(&self, of: u32, name: &str, at: usize, depth: usize, to: &mut Vec<Field>) -> Option<()> {
-        let Type::Composite { members, .. } = self.get(of)? else {
-            to.push(Field { name: name.to_owned(), at, size: self.size(of, depth)? });
+    /// Appends the fields of a type that lies at `offset`, naming them below `name`. `None` if the type is unsupported
+    /// or nests deeper than `depth`.
+    fn add(
+        &self,
+        type_id: u32,
+        name: &str,
+        offset: usize,
+        depth: usize,
+        fields: &mut Vec<Field>,
+    ) -> Option<()> {
+        let Type::Composite { members, .. } = self.get(type_id)? else {
+            fields.push(Field {
+                name: name.to_owned(),
+                at: offset,
+                size: self.size(type_id, depth)?,
+            });
             return Some(());
         };
 
@@ -97,7 +111,7 @@ impl<'a> Types<'a> {
         for member in members {
             let own = self.btf.name(member.name)?;
             let name = if name.is_empty() { own.to_owned() } else { format!("{name}.{own}") };
-            self.add(member.of, &name, at + member.at, depth, to)?;
+            self.add(member.of, &name, offset + member.at, depth, fields)?;
         }
         Some(())
     }

@@ -30,6 +30,7 @@ pub(super) fn live<V: Version>(
             if let Some(since) = V::since(endpoint) {
                 let flow = flow::<V>(key);
                 let (server, _) = V::server(endpoint);
+                // A flow that the service proxy has is recorded with the VIP as its backend.
                 let is_proxied = server == flow.vip && V::flags(endpoint) & UNTRANSLATED == 0;
                 each(Recorded { flow, since }, is_proxied);
             }
@@ -47,6 +48,7 @@ pub(super) fn get<V: Version>(
     Ok(Some((flow::<V>(key), server, since)))
 }
 
+/// Visits each flow whose backend is known, with that backend and its timestamp.
 pub(super) fn all<V: Version>(
     map: &FlowTable,
     servers: &Servers<'_>,
@@ -61,6 +63,8 @@ pub(super) fn all<V: Version>(
     })
 }
 
+/// Stores that the peer `node` has these flows, and removes older local flows with the same key. Returns the known
+/// flows that are newer than their report, which is then ignored.
 pub(super) fn put_strays<'a, V: Version>(
     tables: &FlowTables,
     reported: impl Iterator<Item = &'a Recorded> + Clone,
@@ -93,6 +97,8 @@ pub(super) fn put_strays<'a, V: Version>(
     Ok(newer)
 }
 
+/// Stores that the peer `node` has a flow, unless this host or another peer has it. Also returns that conflicting flow
+/// if it is newer than the report.
 pub(super) fn offer_stray<V: Version>(
     tables: &FlowTables,
     reported: &Recorded,
@@ -113,6 +119,8 @@ pub(super) fn offer_stray<V: Version>(
     Ok((Put::Written, None))
 }
 
+/// Stores that the peer `node` has a UDP session, unless the table has no room for it. With `displaces`, a local flow
+/// with the same key ends.
 pub(super) fn put_udp_stray<V: Version>(
     tables: &FlowTables,
     flow: &Flow,
@@ -134,6 +142,7 @@ pub(super) fn put_udp_stray<V: Version>(
     Ok(Put::Written)
 }
 
+/// Like [`put_udp_stray`], unless the session is already known, here or on a peer.
 pub(super) fn offer_udp_stray<V: Version>(
     tables: &FlowTables,
     flow: &Flow,
@@ -145,7 +154,9 @@ pub(super) fn offer_udp_stray<V: Version>(
     if is_reported || is_local {
         return Ok(Put::Kept);
     }
-    put_udp_stray::<V>(tables, flow, node, false)
+
+    let displaces = false;
+    put_udp_stray::<V>(tables, flow, node, displaces)
 }
 
 pub(super) fn strays<V: Version>(

@@ -10,6 +10,7 @@ use super::{Flow, Link, Put, Translation};
 use crate::drivers::dataplane::ebpf::flow_tables::FlowTable;
 use crate::drivers::dataplane::ebpf::sys::SysError;
 
+/// Looks up a NAT flow by the key of either direction.
 pub(super) fn get<V: Version>(
     map: &FlowTable,
     key: &V::Tuple,
@@ -30,7 +31,8 @@ fn lookup<V: Version>(map: &FlowTable, key: &V::Tuple) -> Result<Option<Directio
     Ok(entry.map(|entry| V::direction(&entry)))
 }
 
-/// Assembles both directions of a flow from its client-to-backend entry.
+/// Assembles both directions of a flow from its client-to-backend entry. `None` for any other entry, for a flow whose
+/// NAT source is not the VIP, and for one that has lost its reply entry.
 fn assemble<V: Version>(
     map: &FlowTable,
     key: &V::Tuple,
@@ -60,14 +62,15 @@ fn assemble<V: Version>(
     }))
 }
 
+/// Passes the NAT flows to `each` in batches while `wants_more`, in which it stores the answer of `each`.
 pub(super) fn all<V: Version>(
     map: &FlowTable,
-    wanted: &mut bool,
+    wants_more: &mut bool,
     each: &mut impl FnMut(Vec<Translation>) -> bool,
 ) -> Result<(), SysError> {
     let mut result = Ok(());
     map.read_batches(|keys: &[V::Tuple], values: &[V::Nat]| {
-        if !*wanted {
+        if !*wants_more {
             return;
         }
 
@@ -80,7 +83,7 @@ pub(super) fn all<V: Version>(
         }
 
         if !batch.is_empty() {
-            *wanted = each(batch);
+            *wants_more = each(batch);
         }
     })?;
     result
@@ -90,24 +93,29 @@ pub(super) fn all<V: Version>(
 fn advance_state<V: Version>(
     map: &FlowTable,
     known: &Translation,
-    to: &Translation,
+    reported: &Translation,
 ) -> Result<Put, SysError> {
-    let is_same = known.port == to.port && known.server == to.server;
-    let is_later = known.state != to.state && known.state & to.state == known.state;
+    let is_same = known.port == reported.port && known.server == reported.server;
+    // A later state has all flags of the known one, and more.
+    let is_later = known.state != reported.state && known.state & reported.state == known.state;
     if !is_same || !is_later {
         return Ok(Put::Kept);
     }
-    put::<V>(map, &Translation { state: to.state, ..*known }, false)
+
+    let keeps_existing = false;
+    put::<V>(map, &Translation { state: reported.state, ..*known }, keeps_existing)
 }
 
+/// Points the replies to each client in `next_hops` at its new next hop. If the client's flag marks it as routed, all
+/// replies that shared its old next hop move too. Returns the number of changed flows.
 pub(super) fn update_client_next_hops<V: Version>(
     map: &FlowTable,
-    ways: &BTreeMap<IpAddr, (Link, bool)>,
+    next_hops: &BTreeMap<IpAddr, (Link, bool)>,
 ) -> Result<usize, SysError> {
     // The old and the new next hop of each router that has changed.
     let mut routers = Vec::new();
     visit_replies::<V>(map, &mut |_, client, old| {
-        if let Some(&(new, is_routed)) = ways.get(&client)
+        if let Some(&(new, is_routed)) = next_hops.get(&client)
             && is_routed
             && new != old
             && !routers.contains(&(old, new))
@@ -118,7 +126,7 @@ pub(super) fn update_client_next_hops<V: Version>(
 
     let mut moved = Vec::new();
     visit_replies::<V>(map, &mut |key, client, old| {
-        let new = match ways.get(&client) {
+        let new = match next_hops.get(&client) {
             Some((link, _)) => Some(*link),
             None => routers.iter().find(|(from, _)| *from == old).map(|(_, to)| *to),
         };
@@ -155,27 +163,30 @@ fn visit_replies<V: Version>(
     })
 }
 
+/// Writes both directions of a NAT flow. With `keeps_existing`, a known flow only has its state advanced, and no other
+/// entry is overwritten.
 pub(super) fn put<V: Version>(
     map: &FlowTable,
-    to: &Translation,
-    keeps: bool,
+    translation: &Translation,
+    keeps_existing: bool,
 ) -> Result<Put, SysError> {
-    let Flow { client, vip, protocol } = to.flow;
-    let source = SocketAddr::new(vip.ip(), to.port);
+    let Flow { client, vip, protocol } = translation.flow;
+    let source = SocketAddr::new(vip.ip(), translation.port);
 
     let forward_key = V::tuple(client, vip, protocol);
-    let forward = V::nat(&direction(to, source, to.server, to.to_server, 0));
-    let reply_key = V::tuple(to.server, source, protocol);
-    let reply = V::nat(&direction(to, vip, client, to.to_client, REPLY));
+    let forward =
+        V::nat(&direction(translation, source, translation.server, translation.to_server, 0));
+    let reply_key = V::tuple(translation.server, source, protocol);
+    let reply = V::nat(&direction(translation, vip, client, translation.to_client, REPLY));
 
-    if !keeps {
+    if !keeps_existing {
         map.update(&reply_key, &reply)?;
         map.update(&forward_key, &forward)?;
         return Ok(Put::Written);
     }
 
     if let Some(known) = get::<V>(map, &forward_key)? {
-        return advance_state::<V>(map, &known, to);
+        return advance_state::<V>(map, &known, translation);
     }
 
     // Claim the NAT port with the reply entry first, or replies could reach another client.

@@ -29,6 +29,7 @@ fn deny_openat() -> io::Result<()> {
     let mut filter = [
         step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, NUMBER),
         libc::sock_filter {
+            // Any other system call skips the refusal.
             jf: 1,
             ..step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, libc::SYS_openat as u32)
         },

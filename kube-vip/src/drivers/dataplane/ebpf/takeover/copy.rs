@@ -81,6 +81,7 @@ impl Transfer {
         self.copy_removals()
     }
 
+    /// Copies the entries that are new or have changed since the last round, unless the new programs have written them.
     fn copy_changes(&mut self) -> Result<(), SysError> {
         let Self { from, to, conversion, hasher, written, round } = self;
         let [key_size, value_size] = sizes(to);
@@ -99,9 +100,11 @@ impl Transfer {
 
                 let value_hash = hasher.hash_one(value);
                 let entry = CopiedEntry { value_hash, round: *round };
-                let must_write = match written.insert(hasher.hash_one(key), entry) {
+                let earlier_copy = written.insert(hasher.hash_one(key), entry);
+                let must_write = match earlier_copy {
+                    // The new programs do not run yet in the first round.
                     None if *round == 1 => true,
-                    // The new programs may have this key by now.
+                    // The new programs may have this key by now, so insert it singly: a batch would overwrite it.
                     None => {
                         to.insert(key, value)?;
                         false
@@ -167,9 +170,9 @@ pub(super) fn reuse_tables(
     (new, new_layout): (&Pins, &Layout),
     maps: &Maps,
 ) -> Result<(), TakeoverError> {
-    let from = old.tables();
-    let to = TablePins::create(new);
-    let chunks = from.chunks();
+    let old_pins = old.tables();
+    let new_pins = TablePins::create(new);
+    let chunks = old_pins.chunks();
 
     let has_changed = |name| old_layout.0.get(name) != new_layout.0.get(name);
     if has_changed("TABLE") || (!chunks.is_empty() && has_changed("POOL_CHUNK")) {
@@ -177,7 +180,7 @@ pub(super) fn reuse_tables(
     }
 
     for (index, chunk) in (0..).zip(&chunks) {
-        to.pin_chunk(index, chunk.as_fd());
+        new_pins.pin_chunk(index, chunk.as_fd());
     }
     table_pool::install(maps, 0, &chunks)?;
 
@@ -196,7 +199,7 @@ pub(super) fn reuse_tables(
                     && let Some(map_id) = sys::inner_id(old_outer.map().as_fd(), name, id)?
                 {
                     ids.push(id);
-                    tables.push(repin_table(&from, &to, id, map_id)?);
+                    tables.push(repin_table(&old_pins, &new_pins, id, map_id)?);
                 }
             }
 
@@ -228,7 +231,9 @@ fn repin_table(
         None => sys::map_by_id(map_id).map_err(|_| TakeoverError::Table(id))?,
     };
 
-    if to.prepare(id, table.as_fd(), true) {
+    let is_first = true;
+    let has_temporary_pin = to.prepare(id, table.as_fd(), is_first);
+    if has_temporary_pin {
         to.replace(id);
     }
     Ok(table)

@@ -154,9 +154,11 @@ pub(crate) fn take_over(
             transfers.extend(Transfer::new(old, new, spec.name)?);
         }
     }
-    round(&mut transfers)?;
-    set_takeover_flag(&mut object, true)?;
-    round(&mut transfers)?;
+
+    // The first round copies everything and is slow. The second catches up with the changes of that time.
+    copy_round(&mut transfers)?;
+    set_migrating(&mut object, true)?;
+    copy_round(&mut transfers)?;
 
     // Attach as late as possible: the old balancer depends on the old egress program recording replies.
     let second_egresses =
@@ -170,16 +172,16 @@ pub(crate) fn take_over(
         switch_sockets(&mut object, left);
     }
 
-    log_failure(round(&mut transfers));
+    log_failure(copy_round(&mut transfers));
     // Another CPU may still have been running the old program.
-    log_failure(round(&mut transfers));
+    log_failure(copy_round(&mut transfers));
     let switchover = went_live.elapsed();
 
     let program = object.egress()?;
     for egress in second_egresses {
         log_failure(egress.replace_old(program));
     }
-    log_failure(set_takeover_flag(&mut object, false));
+    log_failure(set_migrating(&mut object, false));
     log_failure(pins.promote(&next, left));
 
     let records: usize = transfers.iter().map(Transfer::records).sum();
@@ -278,7 +280,7 @@ fn reserve(tables: &FlowTables, left: &[Leftover]) -> Result<(), SysError> {
 }
 
 /// Copies what has changed since the last round.
-fn round(transfers: &mut [Transfer]) -> Result<(), SysError> {
+fn copy_round(transfers: &mut [Transfer]) -> Result<(), SysError> {
     transfers.iter_mut().try_for_each(Transfer::round)
 }
 
@@ -318,7 +320,7 @@ fn remove(pin: &Path) {
 }
 
 /// Sets or clears the flag that warns the programs of missing flow entries.
-fn set_takeover_flag(object: &mut Object, is_migrating: bool) -> Result<(), LoadError> {
+fn set_migrating(object: &mut Object, is_migrating: bool) -> Result<(), LoadError> {
     let error = |source| LoadError::Map { name: "SETTINGS", source };
     let map = &mut object.maps.settings;
 
