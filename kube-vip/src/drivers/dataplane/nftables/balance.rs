@@ -140,7 +140,10 @@ fn contains_local_address(ranges: &BTreeSet<IpNet>, desired: &DataPlane) -> bool
 }
 
 impl FrontendSpec {
+    /// A frontend's settings, with a table of the reachable backends that take new connections.
     fn of(frontend: &Frontend) -> Self {
+        const MIN_SLOTS_PER_BACKEND: usize = 20;
+
         let mut entries = Vec::new();
         for (address, backend) in &frontend.backends {
             if matches!(backend.way, ForwardingPath::None(_)) || backend.share() == 0 {
@@ -158,7 +161,8 @@ impl FrontendSpec {
 
         // Each slot costs a set element. Conntrack keeps connections on their backends, so these tables can be small
         // and can change size.
-        let fits = |size: &&TableSize| size.slots() as usize >= 20 * entries.len();
+        let fits =
+            |size: &&TableSize| size.slots() as usize >= MIN_SLOTS_PER_BACKEND * entries.len();
         let size = TableSize::ALL.iter().find(fits).copied().unwrap_or_default();
 
         Self {
@@ -320,6 +324,8 @@ impl<'n> Version<'n> {
         let key = key(vip, port, protocol);
         let verdict = Some(Verdict::Goto(&chain));
         batch.add_element(self.table, FRONTENDS, Element { key: &key, verdict, lifetime: None });
+        // A node address joins the VIPs, whose connections are masqueraded. Only the ports of real VIPs drop
+        // connections that have missed DNAT.
         if frontend.own {
             self.add_to_set(batch, vip_set(self.v4), &octets(&vip));
         } else {
@@ -363,6 +369,7 @@ impl<'n> Version<'n> {
 
         let address = octets(&address);
         let port = port.to_be_bytes();
+        // The address takes up to four words, and the port follows it.
         let port_register = Register::Word(4);
         let dnat = [
             Count,
@@ -437,6 +444,7 @@ impl<'n> Version<'n> {
         let mut expressions = vec![self.load_source(from)];
         let mut length = 4 * self.words;
         if frontend.affinity == Affinity::None {
+            // The source port goes into the word after the address, so that one range covers both.
             let to = Register::Word(4 + self.words);
             expressions.push(Expression::Segment { offset: 0, length: 2, to });
             length += 4;
@@ -459,6 +467,7 @@ impl<'n> Version<'n> {
     ) {
         renew(batch, self.part, spec, terms, Verdict::Goto(BALANCE), now);
 
+        // A node address needs no lease, so it is always held.
         let node_addresses: BTreeSet<_> = balanced
             .ports
             .iter()
@@ -476,6 +485,7 @@ impl<'n> Version<'n> {
     fn add_base_chains(&self, batch: &mut Batch) {
         use Expression::{Compare, Do, In, Map, Mask, Masquerade, Packet, Track};
 
+        // Look up the destination address in the IP header among the held addresses.
         let (offset, length) = if self.v4 { (16, 4) } else { (24, 16) };
         for (chain, hook) in [("arriving", Hook::TranslateArriving), ("own", Hook::TranslateOwn)] {
             batch.add_chain(self.table, chain, Some(hook));
@@ -483,24 +493,32 @@ impl<'n> Version<'n> {
             batch.add_rule(self.table, chain, &[UNLESS_EXPIRED, rule].concat());
         }
 
+        // Masquerade the connections to a VIP whose backend is on another host, so that replies return here.
         let target = if self.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
         batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
-        let ours = [UNLESS_EXPIRED, [Track(target, One), In(One, vip_set(self.v4))]].concat();
-        let away = [In(One, ELSEWHERE), Masquerade];
-        batch.add_rule(self.table, "leaving", &[&ours, &destination(self.v4)[..], &away].concat());
+        let was_for_vip =
+            [UNLESS_EXPIRED, [Track(target, One), In(One, vip_set(self.v4))]].concat();
+        let masquerade_if_remote = [In(One, ELSEWHERE), Masquerade];
+        batch.add_rule(
+            self.table,
+            "leaving",
+            &[&was_for_vip, &destination(self.v4)[..], &masquerade_if_remote].concat(),
+        );
 
+        // Drop new connections that still have a frontend's address, because they have bypassed DNAT.
         let new = NEW.to_ne_bytes();
         let is_new = [
             Track(ConntrackKey::State, One),
             Mask(One, &new),
             Compare(One, Comparison::Different, &[0; 4]),
         ];
-        let missed = [&[In(One, PORTS)][..], &UNLESS_EXPIRED, &[Do(Verdict::Drop)]].concat();
+        let drop_if_frontend =
+            [&[In(One, PORTS)][..], &UNLESS_EXPIRED, &[Do(Verdict::Drop)]].concat();
         batch.add_chain(self.table, "missed", Some(Hook::Input));
         batch.add_rule(
             self.table,
             "missed",
-            &[&is_new, &destination(self.v4)[..], &missed].concat(),
+            &[&is_new, &destination(self.v4)[..], &drop_if_frontend].concat(),
         );
     }
 }

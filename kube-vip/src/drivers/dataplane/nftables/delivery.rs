@@ -98,10 +98,13 @@ impl DeliveryTables {
             }
         }
 
+        // After a failure, the next repair writes everything.
         if self.error.is_some() {
             return;
         }
-        if !has_tables || self.commit(batch).is_err() {
+
+        let is_committed = has_tables && self.commit(batch).is_ok();
+        if !is_committed {
             self.rewrite();
         }
     }
@@ -117,7 +120,7 @@ impl DeliveryTables {
         self.error.is_none()
     }
 
-    /// Also removes the tables for [resets](super::resets). Returns whether there were any tables.
+    /// Removes the tables. Also removes the tables for [resets](super::resets). Returns whether there were any tables.
     pub(crate) fn remove(self) -> Result<bool, NetfilterError> {
         let Some(filter) = Filter::open_if_supported()? else { return Ok(false) };
 
@@ -134,6 +137,7 @@ impl DeliveryTables {
         Ok(has_found)
     }
 
+    /// Recreates the tables with all targets, and records the result in `error` and `written`.
     fn rewrite(&mut self) {
         let mut batch = Batch::new();
         let mut families = Vec::new();
@@ -183,6 +187,7 @@ fn backends_by_label(targets: &Targets) -> BTreeMap<u32, SocketAddr> {
     targets.backends.iter().map(|backend| (label_of(*backend), *backend)).collect()
 }
 
+/// Adds to the batch the changes that turn a frontend's `old` targets into the `new` ones.
 fn write_targets(
     batch: &mut Batch,
     table: Table<'_>,
@@ -204,6 +209,7 @@ fn write_targets(
     }
     for (label, backend) in &new_backends {
         if old_backends.get(label) != Some(backend) {
+            // The address and the port, which is padded to 32 bits.
             let value =
                 [&octets(&backend.ip())[..], &backend.port().to_be_bytes(), &[0, 0]].concat();
             batch.add_value(table, BACKENDS, &key_of(label), &value);
@@ -227,6 +233,7 @@ fn create(batch: &mut Batch, table: Table<'_>) {
     add_marking(batch, table);
 }
 
+/// Adds the map from frontend and label to backend, and the chain that applies DNAT from it.
 fn add_translation(batch: &mut Batch, table: Table<'_>) {
     const CHAIN: &str = "translate";
     /// Types of `nft`. Each part of a concatenation takes six bits.
@@ -236,12 +243,14 @@ fn add_translation(batch: &mut Batch, table: Table<'_>) {
     let v4 = table.family == Family::Ipv4;
     let address_words = if v4 { 1 } else { 4 };
 
+    // A key is the address, protocol and port of a frontend, and a label. A value is the address and port of a backend.
     let ports = port_set(BACKENDS, v4);
     let keys = Set { kind: ports.kind << 6 | CLASS_ID, length: ports.length + 4, ..ports };
     let address_type = ports.kind >> 12;
     batch.add_value_map(table, keys, address_type << 6 | INET_SERVICE, 4 * (address_words + 1));
     batch.add_chain(table, CHAIN, Some(Hook::TranslateArrivingFirst));
 
+    // A label may arrive in the source MAC address. It is moved to the packet's priority, where the next rule reads it.
     let label_from_mac = [
         Frame { offset: 6, length: 2, to: One },
         Compare(One, Equal, &label::MAC_PREFIX),
@@ -258,6 +267,8 @@ fn add_translation(batch: &mut Batch, table: Table<'_>) {
     batch.add_rule(table, CHAIN, &[destination(v4), translation].concat());
 }
 
+/// Adds the chains that lend kube-proxy's mark to new connections of the frontends in `MARKED`, only while they pass
+/// the chain FORWARD.
 fn add_marking(batch: &mut Batch, table: Table<'_>) {
     let v4 = table.family == Family::Ipv4;
     let address_words = if v4 { 1 } else { 4 };

@@ -51,7 +51,7 @@ impl DrainingBackends {
         });
 
         self.vips.extend(desired.vips.keys());
-        let removed: BTreeSet<IpAddr> =
+        let removed_vips: BTreeSet<IpAddr> =
             self.vips.iter().copied().filter(|vip| !desired.vips.contains_key(vip)).collect();
 
         let has_udp_changed = match &self.usable_udp {
@@ -59,9 +59,9 @@ impl DrainingBackends {
             // The first call also scans for a previous agent's UDP flows.
             None => !usable_udp.is_empty(),
         };
-        if !ended.is_empty() || !removed.is_empty() || has_udp_changed {
-            delete_flows(desired, &ended, &removed, &usable_udp)?;
-            self.vips.retain(|vip| !removed.contains(vip));
+        if !ended.is_empty() || !removed_vips.is_empty() || has_udp_changed {
+            delete_flows(desired, &ended, &removed_vips, &usable_udp)?;
+            self.vips.retain(|vip| !removed_vips.contains(vip));
             self.since.extend(ended.into_iter().map(|member| (member, None)));
         }
 
@@ -111,7 +111,8 @@ fn members(desired: &DataPlane, is_wanted: fn(Protocol, &Backend) -> bool) -> BT
     members
 }
 
-/// Deletes all flows to the `ended` backends, and the UDP flows to backends that are not usable.
+/// Deletes all flows to the `ended` backends, and the UDP flows of frontends and `removed_vips` whose backend is not
+/// usable.
 fn delete_flows(
     desired: &DataPlane,
     ended: &BTreeSet<Member>,

@@ -111,6 +111,7 @@ impl NftDataPlane {
         }
 
         let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
+        // Node addresses need no fence, and neither do routed VIPs that this host does not hold.
         let vips =
             desired.vips.iter().filter(|(_, vip)| !vip.host_address && (vip.held || !vip.routed));
         let is_installed = self.set_vips(interfaces.collect(), vips.map(|(address, _)| address))?;
@@ -137,6 +138,7 @@ impl NftDataPlane {
         Ok(())
     }
 
+    /// Ends the leases of the VIPs that this host no longer holds, and frees the indices that the plan no longer needs.
     fn end_lost_leases(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
         let known: Vec<_> = self.lease_indices.iter().map(|(vip, index)| (*vip, index)).collect();
         let is_lost = |(vip, _): &&(IpAddr, u32)| {
@@ -153,6 +155,7 @@ impl NftDataPlane {
         Ok(())
     }
 
+    /// Activates the granted leases, and unlimited ones for the VIPs that all hosts hold.
     fn start_leases(&self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
         for (vip, grant) in desired.leases() {
             if let (Some(grant), Some(index)) = (grant, self.lease_indices.get(vip)) {

@@ -84,12 +84,17 @@ impl Guard {
     }
 }
 
+/// Adds the chains that drop packets to guarded VIPs, except for open ports, known connections, ICMP and loopback
+/// traffic.
 fn add_chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
     use Comparison::{Different, Equal};
     use Expression::{Compare, Count, Do, In, Load, Mask, Track};
     use Register::One;
 
-    let icmp = [if v4 { 1 } else { 58 }];
+    const ICMP: u8 = 1;
+    const ICMPV6: u8 = 58;
+
+    let icmp = [if v4 { ICMP } else { ICMPV6 }];
     let [address, protocol, port] = destination(v4);
     let allowed: [&[Expression<'_>]; 4] = [
         &[address, protocol, port, In(One, PORTS)],

@@ -75,7 +75,8 @@ impl LocalClientRules {
         // These rules follow the plan, and have no lease deadline.
         let spec = FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() };
         let now = ClockReading::now();
-        balance::replace_all(&mut batch, &self.name, (wanted, &spec), &Terms::new(), false, now);
+        let owned = false;
+        balance::replace_all(&mut batch, &self.name, (wanted, &spec), &Terms::new(), owned, now);
         batch
     }
 
@@ -95,6 +96,7 @@ impl LocalClientRules {
                 %error,
                 "failed to refresh the nftables rules for local clients; rewriting them"
             );
+            // The next `apply` then finds a difference, and writes the rules.
             self.written = BalancerSpec::default();
         }
     }

@@ -103,7 +103,8 @@ impl State {
         known.max_by_key(|lease| lease.until).copied().unwrap_or_default()
     }
 
-    /// The leases that have ended since the last write, unless anything else is due.
+    /// The indices of the leases that have ended since the last write; `None` if there are none, or anything else needs
+    /// writing.
     fn only_ended(&self) -> Option<Vec<u32>> {
         let now = boot_time();
         let mut ended = Vec::new();
@@ -304,10 +305,11 @@ impl Shared {
     ) -> io::Result<()> {
         state.changes += 1;
         state.urgent = true;
-        let number = state.changes;
+        let change_number = state.changes;
         self.requested.notify_one();
 
-        let waited = self.done.wait_timeout_while(state, timeout, |state| state.tried < number);
+        let waited =
+            self.done.wait_timeout_while(state, timeout, |state| state.tried < change_number);
         let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {
             let text = format!("nftables update timed out after {timeout:?}");
@@ -343,10 +345,13 @@ impl Shared {
     }
 }
 
+/// The writer thread: writes each requested state to the kernel and publishes the result, until the fence is closed or
+/// released.
 fn run(mut writer: Writer, shared: &Shared) {
     let mut wall_offset = 0;
     loop {
         let mut state = shared.wait_for_change(wall_offset);
+        // Nobody is waiting, so let further renewals join this transaction.
         if !state.urgent {
             drop(state);
             std::thread::sleep(COALESCE_WINDOW);
@@ -357,11 +362,13 @@ fn run(mut writer: Writer, shared: &Shared) {
             drop(writer);
             state.failure =
                 Some(Failure(io::ErrorKind::Other, "another agent has the rules".into()));
+            // All present and future requests fail at once.
             state.tried = u64::MAX;
             shared.done.notify_all();
             return;
         }
 
+        // Copy the request, so that the lock is free while the kernel works.
         state.urgent = false;
         let spec = state.spec.clone();
         let terms = state.terms.clone();
@@ -370,11 +377,12 @@ fn run(mut writer: Writer, shared: &Shared) {
         if std::mem::take(&mut state.retry_balancer) {
             writer.refused = None;
         }
-        let number = state.changes;
+        let change_number = state.changes;
         let closing = state.closing;
         state.mark_sent();
         drop(state);
 
+        // Ending leases alone needs only a small transaction. If that fails, everything is written.
         let result = if closing {
             writer.remove()
         } else if let Some(ended) = ended
@@ -388,7 +396,7 @@ fn run(mut writer: Writer, shared: &Shared) {
 
         let mut state = shared.lock();
         state.unbalanced = writer.refused.as_ref().map(|(_, reason)| reason.clone());
-        state.tried = number;
+        state.tried = change_number;
         match result {
             Ok(()) if closing => state.record_success(Terms::new()),
             Ok(()) => state.record_success(terms),

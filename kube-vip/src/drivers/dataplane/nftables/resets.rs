@@ -43,7 +43,8 @@ impl ResetRules {
                 continue;
             }
 
-            let is_intact = matches!(self.filter.identity(table), Some((_, 1)));
+            let rule_count = self.filter.identity(table).map(|(_handle, rules)| rules);
+            let is_intact = rule_count == Some(1);
             if !is_intact && let Err(error) = write(&self.filter, table) {
                 warn!(
                     %error,
@@ -56,6 +57,7 @@ impl ResetRules {
     }
 }
 
+/// Recreates a table with the one rule that resets TCP segments whose TTL is `REFUSED_TTL`.
 fn write(filter: &Filter, table: Table<'_>) -> Result<(), NetfilterError> {
     // Deleting a missing table would fail the batch.
     let mut batch = Batch::new();

@@ -111,6 +111,7 @@ impl Part<'_> {
     }
 }
 
+/// The fence's tables. Tunnels need one for each IP version of the outer packets, and each of those handles all VIPs.
 pub(super) fn parts<'n>(name: &'n str, spec: &FenceSpec, fence_hook: FenceHook) -> Vec<Part<'n>> {
     let both = |family| Part { table: Table { family, name }, v4: true, v6: true };
     if spec.tunnels {
@@ -152,6 +153,7 @@ pub(super) fn replace_all(
     batch
 }
 
+/// Adds the base chain that sends claims of a held VIP to its lease chain, and drops those of any other VIP.
 fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
     if spec.tunnels {
         batch.add_chain(table, CLAIMS, Some(Hook::OutputFirst));
@@ -288,18 +290,29 @@ fn claims(family: Family) -> Vec<(bool, Vec<Expression<'static>>)> {
     const ICMP: &[u8] = &[1];
     const ICMPV6: &[u8] = &[58];
 
+    /// The type and code of an ICMP message.
+    const ECHO_REQUEST: &[u8] = &[8, 0];
+    const FRAGMENTATION_NEEDED: &[u8] = &[3, 4];
+    /// The type of an ICMPv6 message.
+    const ECHO_REQUEST_V6: &[u8] = &[128];
+    const PACKET_TOO_BIG: &[u8] = &[2];
+    const ETHERTYPE_ARP: &[u8] = &[0x08, 0x06];
+    const ETHERTYPE_IPV4: &[u8] = &[0x08, 0x00];
+    const ETHERTYPE_IPV6: &[u8] = &[0x86, 0xdd];
+
+    // The sender's IP address.
     let arp = [load(14, 4)];
 
     let is_icmp = [load(9, 1), equals(ICMP)];
     // Later fragments have no ICMP header (RFC 791 §3.2).
     let is_first = [load(6, 2), Expression::Mask(Register::One, &[0x1f, 0xff]), equals(&[0, 0])];
     // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
-    let is_claim = [load(20, 2), differs(&[8, 0]), load(20, 2), differs(&[3, 4])];
+    let is_claim = [load(20, 2), differs(ECHO_REQUEST), load(20, 2), differs(FRAGMENTATION_NEEDED)];
     let source = [load(12, 4)];
     let icmp = [&is_icmp[..], &is_first, &is_claim, &source].concat();
 
     let is_icmpv6 = [load(6, 1), equals(ICMPV6)];
-    let is_claim = [load(40, 1), differs(&[128]), load(40, 1), differs(&[2])];
+    let is_claim = [load(40, 1), differs(ECHO_REQUEST_V6), load(40, 1), differs(PACKET_TOO_BIG)];
     let source = [load(8, 16)];
     let icmpv6 = [&is_icmpv6[..], &is_claim, &source].concat();
 
@@ -308,9 +321,9 @@ fn claims(family: Family) -> Vec<(bool, Vec<Expression<'static>>)> {
         // The ARP table covers IPv4.
         Family::Ipv4 | Family::Ipv6 => vec![(false, icmpv6)],
         Family::Device => vec![
-            (true, [&has_ethertype(&[0x08, 0x06])[..], &arp].concat()),
-            (true, [&has_ethertype(&[0x08, 0x00])[..], &icmp].concat()),
-            (false, [&has_ethertype(&[0x86, 0xdd])[..], &icmpv6].concat()),
+            (true, [&has_ethertype(ETHERTYPE_ARP)[..], &arp].concat()),
+            (true, [&has_ethertype(ETHERTYPE_IPV4)[..], &icmp].concat()),
+            (false, [&has_ethertype(ETHERTYPE_IPV6)[..], &icmpv6].concat()),
         ],
     }
 }

@@ -75,12 +75,15 @@ fn name(instance: &str) -> String {
     format!("{instance}.tunnels")
 }
 
+/// Adds two rules for each tunnel: its encrypted packets go to the VIP's lease chain if that is held, and are dropped
+/// otherwise.
 pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, spec: &FenceSpec) {
     use Expression::{Compare, Do, Load, Map, Put, Segment};
     use Register::One;
     const UDP: [u8; 1] = [17];
 
     let mark = Tunnel::MARK.to_ne_bytes();
+    // A tunnel's lease index is its listen port.
     for (vip, port) in &spec.vips {
         let port = (*port as u16).to_be_bytes();
         let address = octets(vip);

@@ -57,6 +57,8 @@ impl Writer {
         has_any && self.filter.change(batch).is_ok()
     }
 
+    /// Writes the fence and the load balancing rules. Only a failure of the fence is an error. Rejected balancing rules
+    /// are recorded in `refused`, and not tried again until that is cleared.
     pub(super) fn write(
         &mut self,
         spec: &FenceSpec,
@@ -67,6 +69,7 @@ impl Writer {
         let refused = self.refused.as_ref().map(|(refused, _)| refused);
         let balanced = balanced.filter(|balanced| refused != Some(balanced));
 
+        // An unchanged fence needs only new deadlines. If that fails, its tables are rebuilt below.
         if let Some((built, options)) = &self.built
             && built == spec
         {
@@ -98,8 +101,8 @@ impl Writer {
         Ok(())
     }
 
-    /// For rules that exceed the socket's buffer. A copy balances while the tables are incomplete: without a NAT chain,
-    /// the kernel would reset even the open connections.
+    /// Writes rules that exceed the socket's buffer in several transactions. A copy balances while the tables are
+    /// incomplete: without a NAT chain, the kernel would reset even the open connections.
     fn write_balancer_in_parts(
         &self,
         spec: &FenceSpec,
@@ -110,12 +113,13 @@ impl Writer {
         let copy = copy_name(&self.balance);
 
         let mut batch = Batch::new();
+        let owned = false;
         balance::replace_all(
             &mut batch,
             &copy,
             (wanted, &wanted.restrict(spec)),
             terms,
-            false,
+            owned,
             now,
         );
         batch.allow_split();
@@ -184,7 +188,9 @@ impl Writer {
         let owned = self.built.as_ref().is_some_and(|(_, options)| options.owned);
 
         let guard = guard::name(&self.name);
-        if self.balanced.as_ref().is_none_or(|old| !is_unchanged && old.guard != wanted.guard) {
+        let has_same_guard =
+            self.balanced.as_ref().is_some_and(|old| is_unchanged || old.guard == wanted.guard);
+        if !has_same_guard {
             wanted.guard.write(batch, &guard, owned);
         }
         wanted.guard.refresh(batch, &guard, spec.lifetime);
