@@ -124,7 +124,7 @@ impl Driver {
             .unwrap_or_else(|reason| Self::without_ebpf(instance, reason))
     }
 
-    /// The error says why eBPF is unavailable.
+    /// Creates a driver that uses eBPF. The error says why eBPF is unavailable.
     pub(crate) fn with_ebpf(
         hook: Hook,
         instance: &str,
@@ -154,6 +154,7 @@ impl Driver {
 
     /// Creates a driver that uses nftables, because eBPF is unavailable for `reason`.
     pub(crate) fn without_ebpf(instance: &str, reason: String) -> Self {
+        // A previous agent may have used eBPF, and left its programs and their rules.
         clear(instance);
         if let Err(error) = DeliveryTables::new(instance).remove() {
             debug!(%error, "failed to remove a previous agent's rules for delivery");
@@ -215,6 +216,7 @@ impl Driver {
         }
     }
 
+    /// Restores the rules for delivery through netfilter and for resets, if they are missing.
     pub(crate) fn repair_deliveries(&mut self) {
         if let Some(kernel) = &mut self.kernel {
             kernel.map_sync.repair_deliveries();
@@ -257,6 +259,7 @@ impl Driver {
         if let Some(nft) = &mut self.nft
             && !desired.vips.values().any(|vip| vip.host_address)
         {
+            // With a lifetime of zero, the rules expire as soon as they are written.
             nft.lifetime = Some(Duration::ZERO);
             if let Err(error) = nft.apply(desired, &self.fence) {
                 warn!(%error, "failed to disable the nftables rules; they expire in {EXPIRY} s");
@@ -390,7 +393,8 @@ impl Driver {
         }
     }
 
-    /// Takes effect with the next [`apply`](Self::apply).
+    /// Passes on the inputs that the plan lacks, and sets up the NAT port reservation and the reset rules once they are
+    /// needed. Takes effect with the next [`apply`](Self::apply).
     pub(crate) fn prepare_update(&mut self, flows: OpenFlows, view: &View, has_peers: bool) {
         let is_plain_host = view.is_plain_host();
         if is_plain_host && self.nat_ports.is_none() {
@@ -411,11 +415,13 @@ impl Driver {
 
             if self.resets.is_none() && view.drops_input() && !view.config.remote_peers.is_empty() {
                 self.resets = ResetRules::open(&view.config.instance);
+                // The repair writes the reset rules for the first time.
                 self.repair_deliveries();
             }
         }
     }
 
+    /// Ends lost leases, updates the maps and attachments, then starts the granted leases and serves local clients.
     fn apply_changes(&mut self, desired: &DataPlane) -> Result<Changes, DriverError> {
         let Some(kernel) = &mut self.kernel else {
             if let Some(nft) = &mut self.nft {
@@ -424,15 +430,15 @@ impl Driver {
             return Ok(Changes::default());
         };
 
-        let mut addresses = kernel.map_sync.changed_vips(desired);
-        addresses.extend(self.fence.take_withdrawn());
+        let mut changed_vips = kernel.map_sync.changed_vips(desired);
+        changed_vips.extend(self.fence.take_withdrawn());
 
         // End lost leases first, so that this host stops answering before anything else changes.
-        for (vip, index) in kernel.map_sync.lost_leases(&addresses, desired) {
+        for (vip, index) in kernel.map_sync.lost_leases(&changed_vips, desired) {
             self.fence.give_up(&vip, index)?;
         }
 
-        let leases = kernel.map_sync.assign_lease_indices(&addresses, desired)?;
+        let leases = kernel.map_sync.assign_lease_indices(&changed_vips, desired)?;
         for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
             self.fence.give_up(vip, *index)?;
         }
@@ -453,6 +459,8 @@ impl Driver {
         self.interfaces.apply(context, desired)?;
         kernel.map_sync.finish_adoption(&kernel.object.maps, desired)?;
 
+        // Once, now that the programs are attached: remove the previous agent's rules. Unpinned programs vanish with a
+        // killed agent, so they get nftables rules as a backstop.
         if let Some(instance) = self.leftover.take() {
             if let Err(error) = nftables::remove_leftovers(&instance) {
                 warn!(%error, "failed to remove the nftables rules of a previous agent");

@@ -146,6 +146,7 @@ impl Fence {
         let terms = terms.map(|(vip, term)| (vip, term.ending_by(last_deadline)));
 
         let Inner { leases, known, copy, ended, tunnels, backstop, .. } = &mut *inner;
+        // Only a large number of leases in the eBPF map, without tunnels, is written as one batch.
         let map = match leases {
             Leases::Map(_, map) if terms.len() >= BATCH_THRESHOLD && tunnels.is_none() => {
                 (*map).as_fd()
@@ -164,12 +165,13 @@ impl Fence {
         let mut indices = Vec::new();
         let mut values = Vec::new();
         // The terms that were not found while walking `known` in ascending order.
-        let mut others = Vec::new();
+        let mut unmatched_terms = Vec::new();
         let mut states = known.iter_mut().peekable();
         for (vip, term) in terms {
+            // Both sequences ascend, so one walk finds each state without a lookup.
             while states.next_if(|(address, _)| **address < vip).is_some() {}
             let Some((_, state)) = states.next_if(|(address, _)| **address == vip) else {
-                others.push((vip, term));
+                unmatched_terms.push((vip, term));
                 continue;
             };
 
@@ -186,12 +188,13 @@ impl Fence {
         }
 
         let written = update_batch(map, "LEASES", &indices, &values).map_err(|error| {
+            // The batch may be partly applied, so the next one reads the map again.
             copy.clear();
             failed(indices.first().copied().unwrap_or_default(), error.source)
         });
         drop(inner);
 
-        self.offer_each(others.into_iter(), written)
+        self.offer_each(unmatched_terms.into_iter(), written)
     }
 
     /// Offers all terms one by one. Returns the first error, beginning with that of `earlier`.
@@ -487,7 +490,7 @@ impl Inner {
         tunnels.set(vip, Lease { until, ..Lease::default() })
     }
 
-    /// With nftables, ends these leases in one transaction, which leaves [`Self::end`] nothing to wait for.
+    /// With nftables, ends two or more leases in one transaction, which leaves [`Self::end`] nothing to wait for.
     fn end_rules(&self, indices: &[u32]) -> Result<(), FenceError> {
         match (&self.leases, indices) {
             (Leases::Rules(rules), [first, _, ..]) => {

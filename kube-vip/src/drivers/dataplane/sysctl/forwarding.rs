@@ -34,7 +34,8 @@ impl Sysctls {
         forwarding
     }
 
-    /// Prefers the per-interface `force_forwarding` (Linux 6.17), which does not turn the host into a router.
+    /// Enables IPv6 forwarding, unless that would remove an advertised default route. Prefers the per-interface
+    /// `force_forwarding` (Linux 6.17), which does not turn the host into a router.
     fn enable_ipv6_forwarding(&mut self, by_interface: Vec<PathBuf>) -> Result<(), String> {
         let all = Path::new(IPV6).join("all/forwarding");
         if is_on(&all) {
@@ -84,10 +85,12 @@ fn ra_route_at_risk(routes: &str, accept_ra: impl Fn(&str) -> Option<String>) ->
     const LEARNT: u32 = 0x0001_0000 | 0x0004_0000;
 
     routes.lines().find_map(|line| {
+        // Field 1 is the prefix length, field 8 the flags, and field 9 the interface.
         let fields: Vec<_> = line.split_whitespace().collect();
         let flags = fields.get(8).and_then(|flags| u32::from_str_radix(flags, 16).ok())?;
         let interface = *fields.get(9)?;
-        let is_learnt = fields.get(1) == Some(&"00") && flags & LEARNT != 0;
+        let is_default_route = fields.get(1) == Some(&"00");
+        let is_learnt = is_default_route && flags & LEARNT != 0;
         (is_learnt && accept_ra(interface).as_deref() != Some("2")).then_some(interface)
     })
 }

@@ -38,24 +38,25 @@ impl PortReservation {
         self.has_failed = result.is_err();
     }
 
+    /// Adds the NAT ports within the ephemeral range to the sysctl, and saves those that it did not have.
     fn reserve(&self, nat_ports: PortRange) -> io::Result<()> {
         let Some(ephemeral) = ephemeral_ports() else { return Ok(()) };
-        let shared = PortRange {
+        let overlap = PortRange {
             first: nat_ports.first.max(ephemeral.first),
             last: nat_ports.last.min(ephemeral.last),
         };
-        if shared.is_empty() {
+        if overlap.is_empty() {
             return Ok(());
         }
         let reserved = reserved_ports()?;
-        if reserved.covers(shared) {
+        if reserved.covers(overlap) {
             return Ok(());
         }
 
         // Save first, so that the ports can be released after a crash.
         let earlier = self.added();
         let added = Ports::matching(|port| {
-            earlier.contains(port) || (shared.contains(port) && !reserved.contains(port))
+            earlier.contains(port) || (overlap.contains(port) && !reserved.contains(port))
         });
         if added != earlier
             && let Err(error) = self.file.write(&added.to_string())
@@ -64,13 +65,13 @@ impl PortReservation {
         }
 
         set_reserved_ports(&Ports::matching(|port| {
-            reserved.contains(port) || shared.contains(port)
+            reserved.contains(port) || overlap.contains(port)
         }))?;
         info!(sysctl = SYSCTL, ports = %added, "reserved ports for NAT");
         Ok(())
     }
 
-    /// Returns a message if there was anything to release.
+    /// Removes this instance's ports from the sysctl. Returns a message if there was anything to release.
     pub(crate) fn release(&self) -> Option<String> {
         let added = self.added();
         if added.is_empty() {
