@@ -74,7 +74,9 @@ impl Report {
 }
 
 impl Doctor {
-    /// Follows the named Service, or else asks the running agents. Given settings, or no agent, it runs the checks itself.
+    /// Follows the named Service, or else asks the running agents.
+    ///
+    /// Runs the checks itself for a file or flags, or for settings in the environment if no agent is ready.
     pub(super) fn run(self) -> Result<()> {
         let dir = crate::linux::run_dir();
         if let Some(name) = &self.target {

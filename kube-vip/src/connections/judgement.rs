@@ -96,7 +96,8 @@ pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Opti
 
 /// Corrects a probe's verdict by what clients and other nodes have seen.
 ///
-/// `stands_out`: another backend does better. `unreachable_from` is a node whose service proxy gets no answer from the backend.
+/// `stands_out`: another backend does better.
+/// `unreachable_from` is a node whose service proxy gets no answer from the backend.
 fn revised_verdict(
     evidence: &Evidence,
     stands_out: bool,

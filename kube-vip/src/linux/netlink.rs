@@ -126,7 +126,7 @@ impl Requests {
         self.exchange(action, message, NLM_F_ACK | flags).await.map(drop)
     }
 
-    /// Sends a request, and returns its replies and whether they are consistent, as they are not in an interrupted dump.
+    /// Sends a request, and returns its replies and whether they are consistent. An interrupted dump is not.
     async fn exchange(
         &self,
         action: &str,

@@ -66,7 +66,7 @@ impl AgentSocket {
         }
     }
 
-    /// Binds the socket. Also returns the device and inode of its file, by which a successor's socket can be told apart.
+    /// Binds the socket. Also returns its file's device and inode, which tell it from a successor's socket.
     fn listen(dir: &Path, path: &Path) -> io::Result<(UnixListener, (u64, u64))> {
         run_dir::make(dir)?;
 

@@ -122,7 +122,7 @@ impl Filter {
         }
     }
 
-    /// Sends messages and reads all replies. Returns the kernel's first error, and also fails without an acknowledgement.
+    /// Sends messages and reads all replies. Fails with the kernel's first error, or without an acknowledgement.
     pub(super) fn send(&self, messages: &[u8]) -> Result<(), NetfilterError> {
         self.0.send(messages, 0).map_err(NetfilterError::Reach)?;
 

@@ -53,7 +53,7 @@ impl PathEvents {
         self.update(degraded, now)
     }
 
-    /// Stores the degraded paths. Returns an event once an unreported one, or the recovery of all, has lasted [`SETTLE`].
+    /// Stores the degraded paths. Returns an event once a new one, or the recovery of all, has lasted [`SETTLE`].
     fn update(&mut self, degraded: BTreeMap<String, String>, now: Instant) -> Option<Event> {
         self.degraded = degraded;
 

@@ -14,7 +14,7 @@ use crate::status::Condition;
 
 const RENAME: &str = "give this installation a name of its own with --installation";
 
-/// Reports conflicts with other agents' DaemonSets, and what applying would do to each object of the manifest.
+/// Reports conflicts with other agents, and what applying would do to each object of the manifest.
 pub(super) async fn check(subject: &Subject<'_>, report: &mut Report) -> Result<()> {
     let own_name = name_of(subject.proposal.document("DaemonSet"));
     let own = agent_container(subject.proposal.document("DaemonSet")).and_then(agent_settings);
