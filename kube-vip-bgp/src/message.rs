@@ -90,14 +90,15 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed
     }
 
     let length = usize::from(u16::from_be_bytes([high, low]));
-    let allowed = match kind {
+    // Each minimum is the header plus the fixed fields of that type of message.
+    let allowed_lengths = match kind {
         OPEN => HEADER + 10..=MAX_LENGTH,
         UPDATE | ROUTE_REFRESH => HEADER + 4..=MAX_LENGTH,
         NOTIFICATION => HEADER + 2..=MAX_LENGTH,
         KEEPALIVE => HEADER..=HEADER,
         _ => return Err((Notification::BAD_TYPE, vec![kind])),
     };
-    if !allowed.contains(&length) {
+    if !allowed_lengths.contains(&length) {
         return Err((Notification::BAD_LENGTH, vec![high, low]));
     }
 
@@ -138,15 +139,19 @@ pub(crate) fn two_octet_as(asn: u32) -> [u8; 2] {
 }
 
 impl Open {
+    /// Appends the OPEN message, with all capabilities in one optional parameter.
     pub(crate) fn encode(&self, out: &mut Vec<u8>, restart: Option<Restart>) {
         let capabilities = self.encode_capabilities(restart);
         let length = capabilities.len() as u8;
-        let parts: [&[u8]; 6] = [
+        let parameter_header = [CAPABILITIES, length];
+        let parameters_length = length + parameter_header.len() as u8;
+        let parts: [&[u8]; 7] = [
             &[VERSION],
             &two_octet_as(self.asn),
             &self.hold_time.to_be_bytes(),
             &self.router_id.octets(),
-            &[length + 2, CAPABILITIES, length],
+            &[parameters_length],
+            &parameter_header,
             &capabilities,
         ];
         frame(out, OPEN, &parts);
@@ -171,12 +176,15 @@ impl Open {
         out
     }
 
+    /// The value of the graceful restart capability: flags and restart time, then an entry per family.
     fn encode_restart(&self, Restart { time, restarted }: Restart) -> Vec<u8> {
         /// Flags of RFC 4724 §3.
         const RESTARTED: u16 = 0x8000;
         const FORWARDING_PRESERVED: u8 = 0x80;
+        /// The restart time has 12 bits.
+        const MAX_SECONDS: u64 = 0xfff;
 
-        let seconds = time.as_secs().min(0xfff) as u16;
+        let seconds = time.as_secs().min(MAX_SECONDS) as u16;
         let flags = if restarted { RESTARTED } else { 0 };
         let mut value = (flags | seconds).to_be_bytes().to_vec();
         for family in &self.families {
@@ -185,6 +193,7 @@ impl Open {
         value
     }
 
+    /// Parses the body of an OPEN message.
     fn decode(body: &[u8]) -> Result<Self, Malformed> {
         let (&[version, as0, as1, hold0, hold1, id @ .., length], rest) =
             body.split_first_chunk::<10>().ok_or_else(bad_open)?;
@@ -201,6 +210,7 @@ impl Open {
             extended_next_hop: false,
         };
 
+        // In the extended format (RFC 9072 §2), the total length and each parameter's length have two bytes.
         let (length, parameters, width) = match rest {
             [EXTENDED_LENGTHS, high, low, parameters @ ..] if length != 0 => {
                 (u16::from_be_bytes([*high, *low]), parameters, 2)
@@ -232,13 +242,14 @@ impl Open {
                     }
                     EXTENDED_NEXT_HOP => {
                         self.extended_next_hop |=
-                            value.chunks(6).any(|entry| entry == IPV4_BY_IPV6);
+                            value.chunks(IPV4_BY_IPV6.len()).any(|entry| entry == IPV4_BY_IPV6);
                     }
                     _ => {}
                 }
             }
         }
 
+        // A router without the multiprotocol capability speaks plain BGP-4, which carries only IPv4.
         if !is_multiprotocol {
             self.families.push(Family::V4);
         }

@@ -54,6 +54,7 @@ pub(crate) enum NextHop {
 }
 
 impl NextHops {
+    /// The next hop for routes of `family`. With `extended`, IPv4 routes may use an IPv6 one (RFC 8950).
     pub(crate) fn of(&self, family: Family, extended: bool) -> Option<NextHop> {
         // Without a global address, send the link-local address twice, as FRR does.
         let v6 = self.v6.or(self.link_local).map(|first| NextHop::V6(first, self.link_local));
@@ -83,26 +84,29 @@ impl Path {
     pub(crate) fn announce(&self, out: &mut Vec<u8>, chosen: &Attributes, networks: &[IpNet]) {
         let attributes = self.attributes(chosen);
         for routes in prefixes(networks, MAX_LENGTH - OVERHEAD - attributes.len()) {
-            let NextHop::V6(first, second) = self.next_hop else {
+            // An IPv4 next hop is among `attributes`. An IPv6 one goes into `MP_REACH_NLRI`, with the routes.
+            let NextHop::V6(global, link_local) = self.next_hop else {
                 update(out, &[], &attributes, &routes);
                 continue;
             };
 
-            let mut hops = first.octets().to_vec();
-            if let Some(link_local) = second {
+            let mut hops = global.octets().to_vec();
+            if let Some(link_local) = link_local {
                 hops.extend(link_local.octets());
             }
             let head = [0, self.family as u8, UNICAST, hops.len() as u8];
+            let reserved = [0];
 
             // `MP_REACH_NLRI` must be the first attribute (RFC 7606 §5.1).
             let mut all = Vec::new();
-            attribute(&mut all, MP_REACH_NLRI, &[&head[..], &hops, &[0], &routes].concat());
+            attribute(&mut all, MP_REACH_NLRI, &[&head[..], &hops, &reserved, &routes].concat());
             all.extend_from_slice(&attributes);
             update(out, &[], &all, &[]);
         }
     }
 
-    /// Defaults to origin IGP and no MED like Go kube-vip, because ECMP requires equal attributes.
+    /// Encodes the path attributes other than `MP_REACH_NLRI`, in the order of their type codes. Defaults to origin IGP
+    /// and no MED like Go kube-vip, because ECMP requires equal attributes.
     fn attributes(&self, chosen: &Attributes) -> Vec<u8> {
         let mut out = Vec::new();
         attribute(&mut out, ORIGIN, &[IGP]);
@@ -139,6 +143,7 @@ impl Path {
         if !standard.is_empty() {
             attribute(&mut out, COMMUNITIES, &standard);
         }
+        // `AS_PATH` holds only a placeholder if the number is too large for this router (RFC 6793 §4.2.2).
         if !self.internal && !self.four_octet_as && self.local_as > u16::MAX.into() {
             attribute(&mut out, AS4_PATH, &four_octet_path);
         }

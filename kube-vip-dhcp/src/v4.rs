@@ -13,7 +13,15 @@ use crate::{Datagram, Error, Identity, Offer, Reply, Request, Server};
 const MIN_LENGTH: usize = 300;
 
 const NONE: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
+const SERVER_PORT: u16 = 67;
+const CLIENT_PORT: u16 = 68;
+const MAC_LENGTH: u8 = 6;
+const BROADCAST_MAC: [u8; 6] = [0xff; 6];
+/// The bit of the overload option, and the bytes of the message, for the fields `file` and `sname`.
+const FILE_FIELD: (u8, std::ops::Range<usize>) = (1, 108..236);
+const SNAME_FIELD: (u8, std::ops::Range<usize>) = (2, 44..108);
 
+/// Builds the datagram for `request`. It is broadcast unless a bound client addresses its server.
 pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram> {
     let Request { kind, transaction, elapsed, .. } = *request;
     let address = if let Some(IpAddr::V4(address)) = request.address { address } else { NONE };
@@ -26,6 +34,7 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
         // Go kube-vip sends no type byte before the text.
         options.push(DhcpOption::ClientIdentifier(identity.client_id.clone().into()));
     }
+    // A bound client names its address in `ciaddr`; any other asks for it in an option.
     if address != source {
         options.push(DhcpOption::RequestedIpAddress(address));
     }
@@ -54,12 +63,12 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
 
     let (destination, next_hop) = match server {
         Some(server) if is_bound => server,
-        _ => (Ipv4Addr::BROADCAST, [0xff; 6]),
+        _ => (Ipv4Addr::BROADCAST, BROADCAST_MAC),
     };
     Some(Datagram {
         next_hop,
-        source: (source, 68).into(),
-        destination: (destination, 67).into(),
+        source: (source, CLIENT_PORT).into(),
+        destination: (destination, SERVER_PORT).into(),
         payload,
     })
 }
@@ -73,7 +82,8 @@ fn message_type(kind: Kind) -> MessageType {
     }
 }
 
-/// Interprets only the options that matter, so an invalid vendor option costs no lease.
+/// Parses a reply; `None` if it is for another client or of another type. Interprets only the options that matter, so
+/// an invalid vendor option costs no lease.
 pub(crate) fn decode(
     payload: &[u8],
     sender: [u8; 6],
@@ -81,7 +91,7 @@ pub(crate) fn decode(
 ) -> Result<Option<Reply>, Error> {
     let message = borrowed::Message::new(payload).or(Err(Error::Malformed("it is truncated")))?;
     if message.opcode() != Opcode::BootReply
-        || message.hlen() != 6
+        || message.hlen() != MAC_LENGTH
         || message.chaddr() != identity.mac
     {
         return Ok(None);
@@ -90,7 +100,7 @@ pub(crate) fn decode(
     // Options may continue in the fields `file` and `sname` (RFC 2132 §9.3).
     let mut options: Vec<_> = message.opts().collect();
     let [overload] = find(&options, OptionCode::OptionOverload).unwrap_or([0]);
-    for (flag, field) in [(1, 108..236), (2, 44..108)] {
+    for (flag, field) in [FILE_FIELD, SNAME_FIELD] {
         if overload & flag != 0 {
             options.extend(DhcpOptionIterator::new(&payload[field]));
         }

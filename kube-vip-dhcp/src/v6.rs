@@ -14,6 +14,8 @@ use crate::{Datagram, Error, Identity, Offer, Reply, Request, Server};
 /// `All_DHCP_Relay_Agents_and_Servers` (§7.1).
 const SERVERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 1, 2);
 const SERVERS_MAC: [u8; 6] = [0x33, 0x33, 0, 1, 0, 2];
+const CLIENT_PORT: u16 = 546;
+const SERVER_PORT: u16 = 547;
 
 /// Maximum DUID length, including the type code (§11.1).
 const MAX_DUID: usize = 130;
@@ -28,7 +30,7 @@ fn duid(identity: &Identity) -> Vec<u8> {
     [0, 2, 0, 0, 0, 1].into_iter().chain(identity.client_id.bytes()).take(MAX_DUID).collect()
 }
 
-/// RFC 4704 §4. A single label is sent as a partial name, which the server completes.
+/// The Client FQDN option (RFC 4704 §4). A single label is sent as a partial name, which the server completes.
 fn fqdn(Identity { hostname, ddns, .. }: &Identity) -> DhcpOption {
     const SERVER_UPDATES: u8 = 1;
     const NO_UPDATES: u8 = 4;
@@ -38,12 +40,14 @@ fn fqdn(Identity { hostname, ddns, .. }: &Identity) -> DhcpOption {
         data.push(label.len() as u8);
         data.extend(label.bytes());
     }
+    // The empty root label marks a name as fully qualified.
     if hostname.contains('.') {
         data.push(0);
     }
     DhcpOption::Unknown(UnknownOption::new(OptionCode::ClientFqdn, data))
 }
 
+/// Builds the datagram for `request`, which is always multicast to all servers.
 pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram> {
     let mut association = IANA { id: identity.iaid, t1: 0, t2: 0, opts: DhcpOptions::new() };
     if let Some(IpAddr::V6(addr)) = request.address {
@@ -81,12 +85,13 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
 
     Some(Datagram {
         next_hop: SERVERS_MAC,
-        source: (link_local(identity.mac), 546).into(),
-        destination: (SERVERS, 547).into(),
+        source: (link_local(identity.mac), CLIENT_PORT).into(),
+        destination: (SERVERS, SERVER_PORT).into(),
         payload: message.to_vec().ok()?,
     })
 }
 
+/// Parses an Advertise or Reply; `None` if it is for another client or of another type.
 pub(crate) fn decode(
     payload: &[u8],
     sender: [u8; 6],
@@ -111,9 +116,10 @@ pub(crate) fn decode(
     let server = Server { id: id.into(), next_hop: sender };
 
     let ours = find(options, OptionCode::IANA).find_map(|value| association(value, identity.iaid));
-    let (renew, rebind, inner) = ours.unwrap_or_default();
-    let best = find(inner, OptionCode::IAAddr).filter_map(address).max();
-    let status = failure(options).or(failure(inner));
+    let (renew, rebind, association_options) = ours.unwrap_or_default();
+    // The address with the longest preferred lifetime wins.
+    let best = find(association_options, OptionCode::IAAddr).filter_map(address).max();
+    let status = failure(options).or(failure(association_options));
 
     if status.is_none()
         && let Some((_, lifetime, address)) = best

@@ -67,12 +67,13 @@ impl Gateway {
     ) -> Result<Self, Error> {
         let search = Search::start(interface).await?;
         let mut seen = BTreeSet::new();
-        let mut found = Vec::new();
-        let mut failure = Error::NoGateway;
+        let mut fallbacks = Vec::new();
+        let mut last_error = Error::NoGateway;
 
         for _ in 0..MAX_REPLIES {
             let services = match search.next().await {
                 Some(Ok(url)) if seen.insert(url.server.ip()) => services(client, &url).await,
+                // Skip a host's further replies, and devices that are not gateways.
                 Some(Ok(_) | Err(Error::NoGateway)) => continue,
                 Some(Err(error)) => Err(error),
                 None => break,
@@ -80,7 +81,7 @@ impl Gateway {
             let services = match services {
                 Ok(services) => services,
                 Err(error) => {
-                    failure = error;
+                    last_error = error;
                     continue;
                 }
             };
@@ -93,12 +94,13 @@ impl Gateway {
                 if is_preferred && is_online {
                     return Ok(gateway);
                 }
+                // The lowest rank wins if no gateway is both preferred and online.
                 let rank = (!is_preferred, !is_online, gateway.address());
-                found.push((rank, gateway));
+                fallbacks.push((rank, gateway));
             }
         }
 
-        let (_, best) = found.into_iter().min_by_key(|(rank, _)| *rank).ok_or(failure)?;
+        let (_, best) = fallbacks.into_iter().min_by_key(|(rank, _)| *rank).ok_or(last_error)?;
         Ok(best)
     }
 
@@ -143,6 +145,7 @@ impl Gateway {
         }
     }
 
+    /// Maps an IPv4 port to the client for `seconds`; 0 asks for a permanent mapping.
     async fn add_mapping(
         &self,
         port: Port,
@@ -165,6 +168,7 @@ impl Gateway {
 
     /// Adding an existing pinhole renews it and returns its ID, so the ID need not survive a failover.
     async fn add_pinhole(&self, port: Port, seconds: u64) -> Result<Forward, Error> {
+        // IANA's protocol numbers; the remaining protocol is SCTP.
         let protocol = match port.protocol {
             "TCP" => 6,
             "UDP" => 17,
@@ -231,6 +235,7 @@ impl Gateway {
         let result = match self.is_closed(port, self.client).await {
             Ok(true) => Ok(()),
             _ if self.client.is_ipv6() => self.close_pinhole(port).await,
+            // A gateway that refuses the query may still allow the deletion.
             Ok(false) | Err(Error::Fault(_)) => {
                 self.call("DeletePortMapping", &mapping_key(port)).await.map(drop)
             }

@@ -67,6 +67,7 @@ pub(crate) async fn send(
     reply.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
+/// Sends `request` over a new connection from `source`, and reads the status and body of the reply.
 async fn exchange(
     source: IpAddr,
     server: SocketAddr,
@@ -108,7 +109,7 @@ fn request(url: &Url, soap: Option<(&str, &str)>) -> Result<String, Error> {
     })
 }
 
-/// `None` until the reply is complete (RFC 9112 §6.3).
+/// Parses the bytes received so far into a status and a body. `None` until the reply is complete (RFC 9112 §6.3).
 pub(crate) fn reply(bytes: &[u8], is_closed: bool) -> Result<Option<(StatusCode, String)>, Error> {
     let mut headers = [httparse::EMPTY_HEADER; 64];
     let mut head = httparse::Response::new(&mut headers);
@@ -134,6 +135,7 @@ fn header<'a>(head: &httparse::Response<'_, 'a>, name: &str) -> Option<&'a [u8]>
     Some(header.value)
 }
 
+/// Decodes a chunked body; `None` if it is incomplete or malformed.
 fn join_chunks(mut rest: &[u8]) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {

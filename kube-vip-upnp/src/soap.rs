@@ -32,10 +32,12 @@ pub(crate) async fn call(
     outputs(status, &reply, action)
 }
 
+/// Extracts the output arguments of `action` from a reply, or the gateway's error.
 pub(crate) fn outputs(status: StatusCode, reply: &str, action: &str) -> Result<Outputs, Error> {
     let reply = xml::declare_prefixes(reply);
     let document = xml::parse(&reply);
 
+    // A fault comes with an HTTP error status, so its more specific code is looked for first.
     if let Ok(document) = &document
         && let Some(code) = xml::text(document.root(), "errorCode")
         && let Ok(code) = code.parse()

@@ -103,6 +103,7 @@ impl Advertisement {
             Version::V2 => [self.password.map_or(AUTH_NONE, |_| AUTH_PASSWORD), interval as u8],
             Version::V3 => interval.to_be_bytes(),
         });
+        // The checksum is zero while it is computed.
         packet.extend([0, 0]);
 
         for address in self.addresses.iter().take(count.into()) {
@@ -121,6 +122,8 @@ impl Advertisement {
     pub fn decode(packet: &[u8], source: IpAddr, destination: IpAddr) -> Result<Self, DecodeError> {
         let (&[kind, id, priority, count, high, low, _, _], rest) =
             packet.split_first_chunk().ok_or(DecodeError::Truncated)?;
+        // In version 2, `high` is the authentication type and `low` the interval. In version 3, they hold a 12-bit
+        // interval.
         let (version, interval) = match (kind >> 4, kind & 0xf) {
             (2, TYPE_ADVERTISEMENT) if source.is_ipv4() => (Version::V2, low.into()),
             (3, TYPE_ADVERTISEMENT) => (Version::V3, u16::from_be_bytes([high & 0xf, low])),
@@ -131,7 +134,9 @@ impl Advertisement {
 
         let pseudo_header =
             version == Version::V3 && checksum(packet, Some([source, destination])) == 0;
-        if !pseudo_header && (source.is_ipv6() || checksum(packet, None) != 0) {
+        // Only over IPv4 may the checksum leave out the pseudo-header.
+        let is_intact = pseudo_header || (source.is_ipv4() && checksum(packet, None) == 0);
+        if !is_intact {
             return Err(DecodeError::Checksum);
         }
         if interval == 0 {

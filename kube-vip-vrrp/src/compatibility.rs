@@ -23,6 +23,7 @@ pub enum Mismatch {
 }
 
 impl Mismatch {
+    /// The most serious difference between the two advertisements, if any.
     pub fn between(own: &Advertisement, other: &Advertisement) -> Option<Self> {
         let ours = BTreeSet::from_iter(&own.addresses);
         let theirs = BTreeSet::from_iter(&other.addresses);

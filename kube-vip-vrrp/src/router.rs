@@ -16,6 +16,10 @@ use crate::Version;
 
 /// Backups wait for three intervals, so this tolerates one lost advertisement before a freeze.
 const LEASE_INTERVALS: u32 = 2;
+/// The intervals of silence after which a backup considers the master down.
+const MASTER_DOWN_INTERVALS: u32 = 3;
+/// The priority with which a router announces that it has stopped being the master.
+const RESIGNED: u8 = 0;
 
 /// How long a new master listens for backups whose timers expired together with its own.
 const CONTENTION_WINDOW: Duration = Duration::from_millis(10);
@@ -114,7 +118,7 @@ struct Master {
 impl Router {
     /// Starts as a backup.
     pub fn new(settings: Settings, now: Duration) -> Self {
-        let master_down_at = now + settings.master_down(3, settings.interval);
+        let master_down_at = now + settings.master_down(MASTER_DOWN_INTERVALS, settings.interval);
         Self {
             settings,
             role: Role::Backup(Backup {
@@ -171,15 +175,16 @@ impl Router {
     }
 
     /// A held router resigns, and stays a backup. Routers that must have one master hold each other until all are
-    /// [ready](Self::is_ready).
+    /// [ready](Self::is_ready). Returns the priority to advertise, if any.
     #[must_use]
     pub fn hold(&mut self, is_held: bool, now: Duration) -> Option<u8> {
         let was_held = std::mem::replace(&mut self.is_held, is_held);
         match &mut self.role {
             Role::Master(_) if is_held => {
                 self.restart(now);
-                return Some(0);
+                return Some(RESIGNED);
             }
+            // A released router that was ready to claim does so at the next poll.
             Role::Backup(Backup { master: None, is_ready: true, master_down_at, .. })
                 if was_held && !is_held =>
             {
@@ -198,7 +203,7 @@ impl Router {
         let master_down_at = now + self.settings.max_skew(master.interval) + RESIGN_TIMEOUT;
         let backup = Backup { master: None, master_down_at, outranks_since: None, is_ready: false };
         self.role = Role::Backup(backup);
-        Some(0)
+        Some(RESIGNED)
     }
 
     /// When to call [`Self::poll`].
@@ -211,7 +216,7 @@ impl Router {
         }
     }
 
-    /// Handles expired timers.
+    /// Handles expired timers, and returns the priority to advertise, if any.
     #[must_use]
     pub fn poll(&mut self, now: Duration) -> Option<u8> {
         self.restart_after_pause(now);
@@ -224,6 +229,7 @@ impl Router {
                 (!self.is_held).then(|| self.claim(None, now))
             }
             Role::Master(master) => {
+                // The wait for rivals is over, so this router starts to answer for the addresses.
                 if master.answers_at().is_some_and(|at| now >= at) {
                     master.rivals = None;
                 }
@@ -232,6 +238,7 @@ impl Router {
         }
     }
 
+    /// Handles another router's advertisement, and returns the priority to advertise in response, if any.
     #[must_use]
     pub fn receive(&mut self, received: Received, now: Duration) -> Option<u8> {
         self.restart_after_pause(now);
@@ -241,13 +248,15 @@ impl Router {
         let sender_wins = mismatched || (priority, source) > (own.priority, own.address);
         let follower = Backup {
             master: Some(source),
-            master_down_at: now + own.master_down(3, interval),
+            master_down_at: now + own.master_down(MASTER_DOWN_INTERVALS, interval),
             outranks_since: None,
             is_ready: false,
         };
         match &mut self.role {
-            Role::Backup(backup) if priority == 0 => {
-                if backup.master.take_if(|master| *master == source).is_some() {
+            // After the master's resignation, only the skew time remains to be waited.
+            Role::Backup(backup) if priority == RESIGNED => {
+                if backup.master == Some(source) {
+                    backup.master = None;
                     backup.master_down_at = now + own.master_down(0, interval);
                 }
                 None
@@ -264,13 +273,14 @@ impl Router {
                 backup.is_ready = now >= preempts_at;
                 (backup.is_ready && !self.is_held).then(|| self.claim(Some(source), now))
             }
-            Role::Master(_) if priority > 0 && sender_wins => {
+            Role::Master(_) if priority != RESIGNED && sender_wins => {
                 self.role = Role::Backup(follower);
-                Some(0)
+                Some(RESIGNED)
             }
             Role::Master(master) => {
+                // The sender has lost or resigned. A new master waits for each rival to resign.
                 if let Some(rivals) = &mut master.rivals {
-                    if priority == 0 {
+                    if priority == RESIGNED {
                         rivals.remove(&source);
                     } else {
                         rivals.insert(source);
@@ -284,7 +294,7 @@ impl Router {
     /// Leaves the group.
     #[must_use]
     pub fn stop(self) -> Option<u8> {
-        matches!(self.role, Role::Master(_)).then_some(0)
+        matches!(self.role, Role::Master(_)).then_some(RESIGNED)
     }
 
     /// A process that was paused may have missed a takeover.

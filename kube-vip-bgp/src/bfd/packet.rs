@@ -49,26 +49,27 @@ impl Packet {
             LENGTH as u8,
         ];
 
+        let required_echo_rx = 0;
         let words = [
             self.my_discriminator,
             self.your_discriminator,
             to_micros(self.desired_tx),
             to_micros(self.required_rx),
-            0,
+            required_echo_rx,
         ];
         head.into_iter().chain(words.into_iter().flat_map(u32::to_be_bytes)).collect()
     }
 
-    /// `None` if the datagram fails the session-independent checks of RFC 5880 §6.8.6.
+    /// Parses a UDP payload. `None` if the datagram fails the session-independent checks of RFC 5880 §6.8.6.
     pub fn decode(datagram: &[u8]) -> Option<Self> {
         let (words, _) = datagram.as_chunks::<4>();
         let &[head, my_discriminator, your_discriminator, tx, rx, _, ..] = words else {
             return None;
         };
-        let [first, flags, multiplier, length] = head;
+        let [version_and_diagnostic, flags, multiplier, length] = head;
 
         let packet = Self {
-            diagnostic: first & 0x1f,
+            diagnostic: version_and_diagnostic & 0x1f,
             state: [State::AdminDown, State::Down, State::Init, State::Up][usize::from(flags >> 6)],
             poll: flags & POLL != 0,
             is_final: flags & FINAL != 0,
@@ -79,13 +80,14 @@ impl Packet {
             required_rx: from_micros(rx),
         };
 
-        let is_valid = first >> 5 == VERSION
+        // Only a sender that is down may leave out our discriminator, which it may not know yet.
+        let is_down = matches!(packet.state, State::Down | State::AdminDown);
+        let is_valid = version_and_diagnostic >> 5 == VERSION
             && (LENGTH..=datagram.len()).contains(&length.into())
             && flags & (AUTHENTICATED | MULTIPOINT) == 0
             && multiplier != 0
             && packet.my_discriminator != 0
-            && (packet.your_discriminator != 0
-                || matches!(packet.state, State::Down | State::AdminDown));
+            && (packet.your_discriminator != 0 || is_down);
         is_valid.then_some(packet)
     }
 }

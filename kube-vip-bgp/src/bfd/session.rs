@@ -80,9 +80,9 @@ impl Session {
 
     /// Handles a packet from the peer's address.
     pub fn receive(&mut self, packet: Packet, now: Instant) {
-        if ![0, self.discriminator].contains(&packet.your_discriminator)
-            || self.state == State::AdminDown
-        {
+        // The peer sends 0 until it has learnt our discriminator.
+        let is_for_this_session = [0, self.discriminator].contains(&packet.your_discriminator);
+        if !is_for_this_session || self.state == State::AdminDown {
             return;
         }
 
@@ -121,12 +121,14 @@ impl Session {
             }
         }
 
+        // The reply to a poll is sent at once, and leaves the periodic schedule alone (§6.8.7).
         let is_final = std::mem::take(&mut self.owes_final);
         if !is_final {
             if self.transmit_deadline(now).is_none_or(|deadline| deadline > now) {
                 return None;
             }
             self.last_sent = Some(now);
+            // One step of a linear congruential generator gives the next interval a new jitter.
             self.jitter_state =
                 self.jitter_state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         }
@@ -180,7 +182,9 @@ impl Session {
             Some((packet, _)) => packet.required_rx.max(self.desired_tx()),
             None => self.desired_tx(),
         };
-        Some(last + interval * (75 + (self.jitter_state >> 28)) / 100)
+        // The generator's top four bits give 0 to 15.
+        let percent = 75 + (self.jitter_state >> 28);
+        Some(last + interval * percent / 100)
     }
 
     /// When the detection time expires (§6.8.4).

@@ -254,6 +254,7 @@ impl Session {
             return self.fail(End::Silent(self.hold_time), Notification::HOLD_TIMER_EXPIRED, &[]);
         }
 
+        // Nothing new is queued until the router has read the earlier messages.
         if !self.output.is_empty() {
             if self.last_progress + SEND_HOLD <= now {
                 self.close(Notification::SEND_HOLD_TIMER_EXPIRED);
@@ -339,6 +340,7 @@ impl Session {
         obstacles
     }
 
+    /// Advances the state machine by one message from the router.
     fn handle_message(&mut self, message: Message, now: Instant) {
         match (self.state, message) {
             (_, Message::Notification(notification)) => {
@@ -360,12 +362,14 @@ impl Session {
                     advertised.refresh.push(family);
                 }
             }
+            // Any other message is unexpected. The subcode names the state (RFC 6608 §3).
             (State::OpenSent, _) => self.close(Notification::unexpected(1)),
             (State::OpenConfirm, _) => self.close(Notification::unexpected(2)),
             (_, _) => self.close(Notification::unexpected(3)),
         }
     }
 
+    /// Validates the router's OPEN, and either confirms it with a KEEPALIVE or ends the session.
     fn handle_open(&mut self, open: Open, now: Instant) {
         let Settings { local_as, router_id, remote_as, hold_time, .. } = self.settings;
         if remote_as == Some(ANY_EXTERNAL_AS) {
@@ -379,15 +383,16 @@ impl Session {
             return self.fail(end, Notification::BAD_AS, &[]);
         }
 
-        // RFC 7607 §2.
+        // AS 0 is reserved (RFC 7607 §2).
         if open.asn == 0 {
             return self.close(Notification::BAD_AS);
         }
-        // RFC 6286 §2.2.
-        if open.router_id.is_unspecified() || (open.asn == local_as && open.router_id == router_id)
-        {
+        // A router ID is not zero, and is unique within its AS (RFC 6286 §2.2).
+        let has_our_id = open.asn == local_as && open.router_id == router_id;
+        if open.router_id.is_unspecified() || has_our_id {
             return self.close(Notification::BAD_IDENTIFIER);
         }
+        // A hold time is zero or at least three seconds (RFC 4271 §4.2).
         if matches!(open.hold_time, 1 | 2) {
             return self.close(Notification::BAD_HOLD_TIME);
         }
@@ -467,6 +472,7 @@ impl Session {
             && advertised.refresh.is_empty()
     }
 
+    /// Appends UPDATEs for the new and changed routes of `family`, grouped by their attributes.
     fn announce_changed(
         &self,
         out: &mut Vec<u8>,
@@ -503,8 +509,11 @@ impl Session {
         }
     }
 
+    /// Appends withdrawals for the routes of `family` that are no longer offered, or for all if it has lost its next
+    /// hop.
     fn withdraw_removed(&self, out: &mut Vec<u8>, family: Family, comparison: &Comparison<'_>) {
         let Comparison { advertised, old, new, .. } = comparison;
+        // Without a next hop, no route of this family was announced.
         if self.next_hop(&advertised.next_hops, family).is_none() {
             return;
         }

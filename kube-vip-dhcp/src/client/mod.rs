@@ -17,6 +17,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause once [`Options::attempts`] are used up.
 const GIVE_UP_FOR: Duration = Duration::from_secs(300);
 
+/// While a lease is being extended, one message in this many is a Discover.
+const DISCOVER_EVERY: u32 = 3;
+const MAX_JITTER_MILLIS: u32 = 250;
 const PROBES: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_millis(150);
 
@@ -238,6 +241,7 @@ impl Client {
         if self.next_at <= now {
             self.time_out(now);
         }
+        // The timeout may have entered a state whose first packet is due later.
         if now < self.next_at {
             return None;
         }
@@ -245,7 +249,7 @@ impl Client {
         if self.sent == 0 {
             self.first_at = now;
         }
-        let jitter = Duration::from_millis((self.random() % 250).into());
+        let jitter = Duration::from_millis((self.random() % MAX_JITTER_MILLIS).into());
         let backoff = FIRST_TIMEOUT * (1 << self.sent.min(TRANSMISSIONS)) + jitter;
         let (transmit, timeout) = self.next_packet(backoff, now)?;
 
@@ -280,12 +284,13 @@ impl Client {
         Some((Transmit::Message(request), timeout))
     }
 
+    /// The next message that tries to extend `lease`: a Renew or Rebind, or now and then a Discover.
     fn extension_request(&self, lease: &Lease, now: Duration) -> Request {
         let address = Some(lease.address);
 
         // A server without a record stays silent (RFC 2131 §4.3.2), and some send their reply to a `chaddr` that no
         // link has. Both can lease the address anew while it is still in use.
-        if self.sent % 3 == 2 {
+        if self.sent % DISCOVER_EVERY == DISCOVER_EVERY - 1 {
             self.request(Kind::Discover, address, None, now)
         } else if self.state == State::Renewing {
             self.request(Kind::Renew, address, lease.server.clone(), now)
@@ -303,18 +308,20 @@ impl Client {
         (remaining / 2).clamp(FIRST_TIMEOUT, limit).min(remaining)
     }
 
+    /// Enters the next state if the current one has run out of time or of retransmissions.
     fn time_out(&mut self, now: Duration) {
         let is_past_t2 = self.lease.as_ref().is_some_and(|lease| lease.rebind_at <= now);
         match &self.state {
             State::Bound | State::Renewing if is_past_t2 => self.begin(State::Rebinding, now),
             State::Bound => self.begin(State::Renewing, now),
             State::Probing(lease) if self.sent == PROBES => self.bind(lease.clone()),
-            State::Reclaiming(_) if self.sent > 0 => self.start_over(now),
-            State::Declining(_) if self.sent > 0 => self.restart(now),
+            State::Reclaiming(_) if self.sent > 0 => self.revoke_and_search(now),
+            State::Declining(_) if self.sent > 0 => self.fail_attempt(now),
             State::Selecting | State::Requesting(_) if self.sent == TRANSMISSIONS => {
-                self.restart(now);
+                self.fail_attempt(now);
                 self.error = Some(Error::Timeout);
-                if (1..=self.failures).contains(&self.options.attempts) {
+                let is_limited = self.options.attempts > 0;
+                if is_limited && self.failures >= self.options.attempts {
                     self.error = Some(Error::GaveUp(self.options.attempts));
                     self.failures = 0;
                     self.next_at = now + GIVE_UP_FOR;
@@ -335,13 +342,15 @@ impl Client {
         }
     }
 
+    /// Requests an offered address, unless the client would rather keep the one that it holds.
     fn receive_offer(&mut self, offer: Offer, now: Duration) {
         let held = self.held_address();
         let is_held = held == Some(offer.address);
+        let has_retransmitted = self.sent > 1;
 
         match self.state {
             // With several servers, the one that knows the held address gets a head start.
-            State::Selecting if self.sent > 1 || held.is_none() || is_held => {
+            State::Selecting if has_retransmitted || held.is_none() || is_held => {
                 self.accept(offer, now);
             }
             State::Renewing | State::Rebinding if is_held => self.accept(offer, now),
@@ -353,6 +362,7 @@ impl Client {
         }
     }
 
+    /// Binds the granted lease. A new address replaces the held one, and is probed first if the options say so.
     fn receive_ack(&mut self, offer: Offer, now: Duration) {
         if !self.has_asked(&offer.server) {
             return;
@@ -372,6 +382,8 @@ impl Client {
         }
     }
 
+    /// Handles a refusal by looking for a server again. After a refused IPv4 renewal, the address is first requested
+    /// once more.
     fn receive_nak(&mut self, server: Server, now: Duration) {
         if !self.has_asked(&server) {
             return;
@@ -385,12 +397,12 @@ impl Client {
                 }
                 self.options.hint = self.held_address();
                 let delay = FIRST_TIMEOUT / 4 * (1 << self.failures.min(6));
-                self.restart(now + delay);
+                self.fail_attempt(now + delay);
             }
             State::Renewing | State::Rebinding if held.is_some_and(|held| held.is_ipv4()) => {
                 self.begin(State::Reclaiming(server), now);
             }
-            _ => self.start_over(now),
+            _ => self.revoke_and_search(now),
         }
     }
 
@@ -421,7 +433,7 @@ impl Client {
         false
     }
 
-    /// The message that returns the lease, if there is one.
+    /// Gives up the lease and stops sending. Returns the message that tells the server, if one has granted it.
     pub fn release(&mut self) -> Option<Request> {
         let lease = match &self.state {
             State::Probing(lease) => lease.clone(),
@@ -467,14 +479,16 @@ impl Client {
         }
     }
 
-    fn start_over(&mut self, now: Duration) {
+    /// Drops the lease and looks for a server after a pause, still asking for the same address.
+    fn revoke_and_search(&mut self, now: Duration) {
         let held = self.options.hint;
         self.revoke();
         self.options.hint = held;
         self.begin(State::Selecting, now + AFTER_REVOCATION);
     }
 
-    fn restart(&mut self, at: Duration) {
+    /// Counts a failure, and looks for a server again at `at`.
+    fn fail_attempt(&mut self, at: Duration) {
         self.failures = self.failures.saturating_add(1);
         self.begin(State::Selecting, at);
     }
