@@ -38,6 +38,7 @@ pub(crate) struct Conntrack {
 }
 
 impl Driver for Conntrack {
+    /// Deletes the entries that the new plan makes stale, and notes the ports that need later sweeps.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         self.flush(transition, outcome);
         self.find_new_udp_ports(transition);
@@ -63,6 +64,7 @@ impl Driver for Conntrack {
         done()
     }
 
+    /// Starts at most one sweep in the background: for the new ports if one is due, otherwise for the returned ports.
     fn tick(&mut self, _: &Desired) -> Step<'_> {
         self.released.retain(|_, time| time.elapsed() < RETURN_TIME);
         if self.sweep.as_ref().is_some_and(|sweep| !sweep.is_finished()) {
@@ -84,12 +86,14 @@ impl Driver for Conntrack {
             }
         }
 
+        // Forget the ports that have had their last sweep.
         self.new_ports.retain(|_, age| SWEEP_SECONDS.iter().any(|second| second > age));
         done()
     }
 }
 
 impl Conntrack {
+    /// Applies `flush-conntrack`: deletes the entries of the addresses that are new to this host.
     fn flush(&self, transition: &Transition<'_>, outcome: &mut Outcome) {
         let mut flushed = Vec::new();
         for held in std::mem::take(&mut outcome.added) {
@@ -101,11 +105,14 @@ impl Conntrack {
 
             // The list includes addresses whose lifetime was only extended, as after a restart.
             let link = transition.view.links.get(held.interface.as_str());
-            if link.is_none_or(|link| link.addresses.iter().all(|net| net.addr() != held.address)) {
+            let was_present = link
+                .is_some_and(|link| link.addresses.iter().any(|net| net.addr() == held.address));
+            if !was_present {
                 flushed.push(held.address);
             }
         }
 
+        // For a VIP with egress, its Service decides which entries are deleted.
         netfilter::delete_connections(&flushed, |flow| {
             let mut services = transition.config.egress.services.values();
             let egress =
@@ -115,6 +122,8 @@ impl Conntrack {
         });
     }
 
+    /// Notes when a TCP port returns from the service proxy to the eBPF programs, and forgets one that is delegated
+    /// again.
     fn find_returned_ports(&mut self, transition: &Transition<'_>) {
         for change in
             transition.from.dataplane.frontends.changes(&transition.to.dataplane.frontends)
@@ -133,6 +142,7 @@ impl Conntrack {
         }
     }
 
+    /// Notes the UDP ports that are new, or whose address is new to this host, if the service proxy serves them.
     fn find_new_udp_ports(&mut self, transition: &Transition<'_>) {
         let ports = &transition.view.ports;
         let before = std::mem::replace(&mut self.ports, ports.clone());
@@ -140,9 +150,9 @@ impl Conntrack {
         let created = before.changes(ports).filter(|change| change.old.is_none());
         let mut candidates: Vec<TransportAddr> = created.map(|change| *change.key).collect();
         for held in transition.to.addresses.difference(&transition.from.addresses) {
-            let following =
+            let ports_from_here =
                 ports.starting_at(&(held.address, 0, Protocol::Tcp)).map(|(port, _)| *port);
-            candidates.extend(following.take_while(|(address, ..)| *address == held.address));
+            candidates.extend(ports_from_here.take_while(|(address, ..)| *address == held.address));
         }
 
         for port @ (address, number, protocol) in candidates {
@@ -156,6 +166,7 @@ impl Conntrack {
     }
 }
 
+/// The existing ports of held VIPs that this transition hands to the service proxy.
 fn newly_delegated_ports(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
     let after = &transition.to.dataplane;
     let mut ports = BTreeSet::new();
@@ -171,6 +182,7 @@ fn newly_delegated_ports(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
     ports
 }
 
+/// Deletes the entries to `ports` that have no NAT, except those of open connections.
 fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
     let result = Filter::open().and_then(|filter| {
         filter.delete_connections(|flow| {
@@ -184,8 +196,9 @@ fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
     }
 }
 
-/// The proxy may have sent a SYN to a silent node. Its entry lasts two minutes, and would lead that client's port to
-/// the same Pod whenever the kernel gets its packets again.
+/// Deletes the entries of TCP connections to `ports` that have seen no reply. The proxy may have sent a SYN to a silent
+/// node. Its entry lasts two minutes, and would lead that client's port to the same Pod whenever the kernel gets its
+/// packets again.
 fn delete_unanswered(ports: &BTreeSet<SocketAddr>) {
     let result = Filter::open().and_then(|filter| {
         filter.delete_connections(|flow| {

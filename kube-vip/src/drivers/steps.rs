@@ -19,6 +19,7 @@ use crate::plan::{self, Desired, HeldAddress, OpenFlows};
 const MAX_EAGER_ADDRESSES: usize = 50;
 
 impl Driver for Addresses {
+    /// Adds the new addresses, and removes the old ones that would have no fence after the switch.
     fn build<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -31,9 +32,10 @@ impl Driver for Addresses {
         }
 
         let routing = config.routing.as_ref();
-        let is_awaited = config.awaits_restart();
+        let awaits_restart = config.awaits_restart();
         let were_limited = self.are_limited();
-        self.limit((!has_programs && !is_awaited) || to.dataplane.addresses_expire);
+        self.limit((!has_programs && !awaits_restart) || to.dataplane.addresses_expire);
+        // A change between expiring and permanent addresses concerns all of them, not only the new ones.
         let is_audit = transition.is_audit || were_limited != self.are_limited();
         self.set_global_scope(routing.is_some_and(|routing| routing.global_scope));
 
@@ -60,6 +62,7 @@ impl Driver for Addresses {
         })
     }
 
+    /// Adds the postponed addresses, and removes those that only the old plan had.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -171,6 +174,7 @@ impl Driver for dataplane::Driver {
         self.tick(transition.to)
     }
 
+    /// Applies the plan to the data plane, and leaves a snapshot for replication if anything may have changed.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         let Transition { config, from, to, has_peers, is_retry, is_audit, .. } = *transition;
         if is_audit {

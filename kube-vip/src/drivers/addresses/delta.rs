@@ -45,6 +45,7 @@ impl Addresses {
         report
     }
 
+    /// Adds the addresses that only `to` has, and appends them to `added`. `None` if a full dump must finish the job.
     async fn add_new(
         &mut self,
         from: &CowSet<HeldAddress>,
@@ -63,6 +64,8 @@ impl Addresses {
         Some(())
     }
 
+    /// Removes the addresses that only `from` has, and appends them to `removed`. `None` if a full dump must finish the
+    /// job.
     async fn remove_old(
         &mut self,
         from: &CowSet<HeldAddress>,
@@ -72,7 +75,9 @@ impl Addresses {
         for held in single_batch(from.difference(to))? {
             let index = if_nametoindex(held.interface.as_str()).ok()?;
             // An address that this process did not add may belong to another program.
-            self.added.get(&(index, held.address))?;
+            if !self.added.contains_key(&(index, held.address)) {
+                return None;
+            }
 
             let message = entry::message(index, held.address, self.tag, u32::MAX);
             let message = RouteNetlinkMessage::DelAddress(message);

@@ -153,7 +153,7 @@ impl Addresses {
         report
     }
 
-    /// Like [`Self::build`], if a lifetime may have to be extended.
+    /// Like [`Self::build`], but only if the lifetime of an address may have to be extended.
     pub(crate) async fn refresh(&mut self, desired: &CowSet<HeldAddress>) -> Vec<AddressError> {
         let start = Instant::now();
         if !self.limited || desired.is_empty() || start < self.fresh_until {
@@ -194,7 +194,8 @@ impl Addresses {
         self.retire(&CowSet::new()).await
     }
 
-    /// Returns the shortest remaining lifetime, up to [`LIFETIME`].
+    /// Adds or repairs the desired addresses, and checks the result. Returns the shortest remaining lifetime, up to
+    /// [`LIFETIME`].
     async fn try_build(
         &mut self,
         desired: &CowSet<HeldAddress>,
@@ -214,7 +215,8 @@ impl Addresses {
         Ok(lifetime)
     }
 
-    /// Returns the addresses to add or replace, and the shortest remaining lifetime of our other ones.
+    /// Returns the addresses to add or replace, and the shortest remaining lifetime of our other ones. `vip_first`
+    /// holds the interfaces on which a VIP precedes the node's own address.
     fn find_additions<'a>(
         &mut self,
         desired: &'a CowSet<HeldAddress>,
@@ -224,10 +226,10 @@ impl Addresses {
     ) -> (Vec<Addition<'a>>, u32) {
         let mut additions = Vec::new();
         let mut lifetime = LIFETIME;
-        let mut interfaces = BTreeMap::new();
+        let mut index_cache = BTreeMap::new();
         for wanted in desired.iter() {
             let name = wanted.interface.as_str();
-            let index = match *interfaces.entry(name).or_insert_with(|| if_nametoindex(name)) {
+            let index = match *index_cache.entry(name).or_insert_with(|| if_nametoindex(name)) {
                 Ok(index) => index,
                 Err(errno) => {
                     let error =
@@ -262,7 +264,8 @@ impl Addresses {
         (additions, lifetime)
     }
 
-    /// Returns the added addresses, each with its ifindex.
+    /// Adds the addresses in batches, until a shutdown signal arrives. Returns the added addresses, each with its
+    /// ifindex.
     async fn add_all<'a>(
         &self,
         requests: &Requests,
@@ -300,7 +303,7 @@ impl Addresses {
         changed
     }
 
-    /// Checks that the added addresses appear in a fresh dump.
+    /// Checks that the added addresses appear in a fresh dump, and records whether the kernel kept their marks.
     fn verify(
         &mut self,
         entries: &[Entry],
@@ -308,7 +311,7 @@ impl Addresses {
         report: &mut Report,
     ) {
         let present = index_entries(entries);
-        let are_most = 2 * changed.len() > self.added.len();
+        let is_bulk_change = 2 * changed.len() > self.added.len();
 
         for (wanted, index) in changed {
             let Some(entry) = present.get(&(index, wanted.address)) else {
@@ -320,11 +323,13 @@ impl Addresses {
             report.added.push(wanted.clone());
         }
 
-        if are_most {
+        // Inserting many keys in order leaves the nodes of a B-tree half empty.
+        if is_bulk_change {
             pack(&mut self.added);
         }
     }
 
+    /// Removes the addresses that `is_kept` rejects, if they are ours or floating VIPs that another program left.
     async fn try_retain(
         &mut self,
         is_kept: impl Fn(&HeldAddress) -> bool,
@@ -347,7 +352,8 @@ impl Addresses {
 
             let is_orphaned_vip = self.is_orphaned_vip(&name, entry);
             let held = HeldAddress { interface: (&*name).into(), address: entry.address() };
-            if is_kept(&held) || (!is_orphaned_vip && !self.owns(entry)) {
+            let is_removable = is_orphaned_vip || self.owns(entry);
+            if is_kept(&held) || !is_removable {
                 continue;
             }
 
@@ -362,6 +368,7 @@ impl Addresses {
         Ok(())
     }
 
+    /// Removes the addresses in batches. One that is already gone is no error.
     async fn remove_all(
         &mut self,
         requests: &Requests,
@@ -409,21 +416,23 @@ impl Addresses {
         let mut is_first_ours = BTreeMap::new();
         let mut interfaces = BTreeSet::new();
         for entry in entries.iter().filter(|entry| entry.address().is_ipv4()) {
-            let is_ours = *is_first_ours.entry(entry.index()).or_insert_with(|| self.owns(entry));
-            if is_ours && !entry.is_host() {
+            let starts_with_vip =
+                *is_first_ours.entry(entry.index()).or_insert_with(|| self.owns(entry));
+            if starts_with_vip && !entry.is_host() {
                 interfaces.insert(entry.index());
             }
         }
         interfaces
     }
 
+    /// Whether one of our addresses needs no rewrite: its flags, lifetime and marks are as intended.
     fn is_up_to_date(&self, entry: &Entry) -> bool {
         let marks_kept = self.added.get(&(entry.index(), entry.address())) == Some(&true);
-        let lasts = match entry.valid_lifetime() {
+        let has_right_lifetime = match entry.valid_lifetime() {
             u32::MAX => !self.limited,
             left => self.limited && left > REFRESH_THRESHOLD,
         };
-        entry.is_usable() && lasts && (entry.is_marked(self.tag) || !marks_kept)
+        entry.is_usable() && has_right_lifetime && (entry.is_marked(self.tag) || !marks_kept)
     }
 
     async fn add(

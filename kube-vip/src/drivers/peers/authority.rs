@@ -100,6 +100,7 @@ impl Authority {
                 self.frontends.remove(port);
             }
         }
+        // Inserting many keys in order leaves the nodes of a B-tree half empty.
         if snapshot.frontends.len() > 2 * before.frontends.len() {
             pack(&mut self.frontends);
         }
@@ -131,6 +132,7 @@ impl Authority {
         }
     }
 
+    /// Whether `host` may have set up NAT from the frontend `port` to the backend `server`.
     fn is_translator(&self, host: Symbol, port: TransportAddr, server: SocketAddr) -> bool {
         let Some(history) = self.frontends.get(&port) else { return false };
         let (vip, ..) = port;
@@ -141,8 +143,9 @@ impl Authority {
         }
 
         // The watch may have missed a short-lived owner. This host's own records are never overwritten.
-        let is_new = self.owned.get(&vip).is_some_and(|since| since.elapsed() < TAKEOVER_GRACE);
-        is_new && history.had_backend(server)
+        let is_just_taken_over =
+            self.owned.get(&vip).is_some_and(|since| since.elapsed() < TAKEOVER_GRACE);
+        is_just_taken_over && history.had_backend(server)
     }
 
     fn is_frontend_host(&self, host: Symbol, port: TransportAddr) -> bool {
@@ -152,6 +155,7 @@ impl Authority {
         self.is_recent_owner(host, vip) || history.had_host(host)
     }
 
+    /// Whether `host` runs, or has run, the backend `server` of the frontend `port`.
     fn is_backend_host(&self, host: Symbol, port: TransportAddr, server: SocketAddr) -> bool {
         let Some(history) = self.frontends.get(&port) else { return false };
         let (vip, ..) = port;
@@ -180,6 +184,7 @@ impl Authority {
 }
 
 impl History {
+    /// Makes `next` the present frontend, and remembers the backends that it drops and their hosts.
     fn advance(&mut self, next: &Arc<Frontend>, snapshot: &MapSnapshot) {
         let before = std::mem::replace(&mut self.present, Arc::clone(next));
         if backends(&before).eq(backends(next)) {
@@ -191,9 +196,10 @@ impl History {
         }
 
         let staying: HashSet<_> = backends(next).collect();
-        let room = backends(&before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
+        let history_limit =
+            backends(&before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
         for (server, host) in backends(&before).filter(|backend| !staying.contains(backend)) {
-            self.removed.truncate(room - 1);
+            self.removed.truncate(history_limit - 1);
             self.removed.push_front(server);
             if let Some(host) = host {
                 self.former_hosts.insert(host);

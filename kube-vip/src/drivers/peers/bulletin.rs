@@ -60,6 +60,7 @@ impl Bulletin {
     }
 }
 
+/// Sends each new bulletin to one peer, and pauses if the peer does not support bulletins.
 async fn send_to(
     node: NodeId,
     messenger: watch::Receiver<Option<Messenger>>,

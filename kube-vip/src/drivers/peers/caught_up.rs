@@ -9,6 +9,8 @@ use tokio::time::Instant;
 
 /// Time after startup at which this host stops waiting for the initial sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// A peer greets once before it sends its flows, and once after.
+const GREETINGS_PER_SYNC: u8 = 2;
 
 /// Counts greetings per peer. A peer greets a new agent, sends all flows and greets again, so the second greeting
 /// marks a complete sync.
@@ -45,7 +47,7 @@ impl CaughtUp {
     pub(super) fn is_sync_pending<'a>(&self, mut hosts: impl Iterator<Item = &'a str>) -> bool {
         let greetings = self.greetings();
         self.began.elapsed() < SYNC_TIMEOUT
-            && hosts.any(|host| greetings.get(host).is_none_or(|count| *count < 2))
+            && hosts.any(|host| greetings.get(host).is_none_or(|count| *count < GREETINGS_PER_SYNC))
     }
 }
 

@@ -39,6 +39,7 @@ impl Departed {
         let mut strays = false;
         for change in before.frontends.changes(&now.frontends) {
             let (address, port, protocol) = *change.key;
+            // A new frontend can have flows only if it was removed earlier, which the filter remembers.
             let bit = Bit::of_ip(address).with_port(port);
             match (change.old, change.new) {
                 (Some(_), Some(_)) => strays = true,
@@ -58,8 +59,8 @@ impl Departed {
             strays |= change.old.zip(change.new).is_some_and(|(old, new)| old.owner != new.owner);
         }
 
-        let has_other_hosts = before.nodes != now.nodes || before.names != now.names;
-        Effects { strays: strays || may_have_flows || has_other_hosts, takeover }
+        let hosts_changed = before.nodes != now.nodes || before.names != now.names;
+        Effects { strays: strays || may_have_flows || hosts_changed, takeover }
     }
 }
 

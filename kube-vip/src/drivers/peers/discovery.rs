@@ -78,6 +78,7 @@ impl Discovery {
         DiscoveryTask { last_error, end, tasks }
     }
 
+    /// Listens for peers, then keeps this Node's annotation and the list of peers up to date until `ended` fires.
     async fn run(
         mut self,
         post: watch::Sender<Option<Messenger>>,
@@ -99,7 +100,7 @@ impl Discovery {
             Annotation::start(server, &self.node, (self.key, &published), nodes, last_error);
 
         loop {
-            let known = self.nodes.borrow_and_update().clone().unwrap_or_default();
+            let all_nodes = self.nodes.borrow_and_update().clone().unwrap_or_default();
             let current = self.annotation(&mesh, claim_key.clone());
             if current != published {
                 published.clone_from(&current);
@@ -107,9 +108,9 @@ impl Discovery {
             }
 
             // The key identifies this agent, whichever of its addresses the API shows.
-            let shown = known.get(&self.node).and_then(|node| node.peers.get(self.key));
+            let shown = all_nodes.get(&self.node).and_then(|node| node.peers.get(self.key));
             let own = shown.filter(|shown| has_key_of(shown, &mesh)).unwrap_or(&published);
-            mesh.know(self.discovered_peers(&known, own));
+            mesh.know(self.discovered_peers(&all_nodes, own));
             post.send_replace(Some(mesh.post()));
 
             tokio::select! {

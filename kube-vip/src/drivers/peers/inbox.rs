@@ -46,10 +46,12 @@ pub(super) async fn recheck_quarantines(shared: Arc<Shared>) {
 }
 
 impl Shared {
+    /// Handles one encoded message from the peer `from`, and returns the response.
     fn answer(&self, from: &str, body: &[u8]) -> Response {
         let mut quarantines = self.quarantines();
         let quarantine = quarantines.entry(from.to_owned()).or_default();
         quarantine.expire();
+        // A resync starts the peer's initial sync over, so its earlier greetings no longer count.
         if quarantine.begin_resync() {
             self.caught_up.refused(from);
         }
@@ -71,6 +73,8 @@ impl Shared {
         Response { outcome, life: self.life.wrapping_add(quarantine.resyncs()) }
     }
 
+    /// Writes the quarantined records whose senders have gained their roles. If that fails, the sender must resend
+    /// everything.
     fn recheck_quarantines(&self) {
         for (from, quarantine) in self.quarantines().iter_mut() {
             let records =
@@ -83,6 +87,7 @@ impl Shared {
         }
     }
 
+    /// Acts on a decoded message. Records are written if their sender is authorized, and quarantined otherwise.
     fn handle_message(
         &self,
         from: &str,
@@ -103,6 +108,7 @@ impl Shared {
                 let _ = self.bulletins.send((from.to_owned(), body));
                 return Ok(Outcome::Accepted);
             }
+            // Without eBPF there are no maps to write to.
             _ if self.records.is_none() => return Ok(Outcome::Accepted),
             Message::Unready(questions) => vec![Record::Unready(questions)],
             // The local data plane is not ready yet.
@@ -114,6 +120,7 @@ impl Shared {
             {
                 return Ok(Outcome::RetryLater);
             }
+            // The data plane has no path to the sender yet.
             Message::Strays(_) if !snapshot.nodes.contains_key(from) => {
                 return Ok(Outcome::RetryLater);
             }
@@ -150,6 +157,7 @@ impl Shared {
             let is_granted =
                 *verdicts.entry(role).or_insert_with(|| self.authority().grants(from.into(), role));
             if is_granted {
+                // Records that waited for this role are older, so they come first.
                 accepted.extend(quarantine.release(role));
                 accepted.push(record);
             } else if let Record::Stray(stray) = &record
@@ -228,11 +236,13 @@ impl Shared {
         }
 
         if !sessions.is_empty() {
-            self.sessions.note(sessions, false);
+            let are_backends_here = false;
+            self.sessions.note(sessions, are_backends_here);
         }
         self.write_strays(from, strays, now)
     }
 
+    /// Records that these flows live on the peer `from`. Returns `RetryLater` if there is no path to that peer yet.
     fn write_strays(
         &self,
         from: &str,
@@ -252,8 +262,8 @@ impl Shared {
                 continue;
             }
 
-            let displaces = self.udp_sessions().receive(&stray, now);
-            match records.put_udp_stray(&stray.flow, node, displaces)? {
+            let displaces_local_flow = self.udp_sessions().receive(&stray, now);
+            match records.put_udp_stray(&stray.flow, node, displaces_local_flow)? {
                 Put::Written => count(&self.counters.strays, 1),
                 Put::Kept => count(&self.counters.refused, 1),
             }
@@ -266,14 +276,15 @@ impl Shared {
         Ok(Outcome::Accepted)
     }
 
+    /// Writes a replicated NAT flow, and counts it as received or refused. The VIP's owner keeps its own entry.
     fn write_translation(&self, record: &NatRecord) -> Result<(), SysError> {
         let snapshot = self.snapshot();
         let mut is_written = false;
         if let Some(records) = &self.records
             && let Some(translation) = translation(&snapshot, record)
         {
-            let keeps = snapshot.owns(&record.flow.vip.ip());
-            is_written = records.put_translation(&translation, keeps)? == Put::Written;
+            let keeps_local_entry = snapshot.owns(&record.flow.vip.ip());
+            is_written = records.put_translation(&translation, keeps_local_entry)? == Put::Written;
         }
 
         let counter = if is_written { &self.counters.translations } else { &self.counters.refused };
@@ -325,8 +336,8 @@ fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation
     }
 
     // A removed backend may still have connections.
-    let (backend, way) = snapshot.backend(&port, record.server).unwrap_or_default();
-    let to_server = way.or_else(|| link_to(record.to_server, snapshot.uplink));
+    let (backend, backend_link) = snapshot.backend(&port, record.server).unwrap_or_default();
+    let to_server = backend_link.or_else(|| link_to(record.to_server, snapshot.uplink));
     Some(Translation {
         flow: record.flow,
         port: record.port,

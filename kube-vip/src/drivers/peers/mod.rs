@@ -143,6 +143,7 @@ impl Peers {
         Self::spawn(post, Some(replication_maps), PeerList::Polled)
     }
 
+    /// Starts the replication tasks. Without `replication_maps`, only the senders run.
     fn spawn(
         post: watch::Receiver<Option<Messenger>>,
         replication_maps: Option<ReplicationMaps>,
@@ -364,6 +365,7 @@ async fn manage_senders(shared: Arc<Shared>, list: PeerList) {
         for (_, sender) in running.extract_if(.., |node, _| !hosts.contains_key(node)) {
             sender.abort();
         }
+        // Reap the tasks that have ended.
         while senders.try_join_next().is_some() {}
         shared.outboxes().retain(|node, _| hosts.contains_key(node));
 
@@ -380,6 +382,7 @@ async fn manage_senders(shared: Arc<Shared>, list: PeerList) {
             running.insert(node, senders.spawn(sender));
         }
 
+        // A large cluster checks its list of peers less often.
         let pause = shared.pace.borrow().pause();
         beat::sleep(POLL_INTERVAL + 8 * pause).await;
         if list == PeerList::Announced {

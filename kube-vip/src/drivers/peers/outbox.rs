@@ -88,7 +88,7 @@ pub(super) enum Next {
     Sweep(Sweep),
 }
 
-/// Frees the queue's memory with its last batch.
+/// Removes up to `most` items from the end of `queue`. Frees the queue's memory with its last batch.
 fn take_last<T>(queue: &mut Vec<T>, most: usize) -> Vec<T> {
     if queue.len() <= most {
         return std::mem::take(queue);
@@ -101,6 +101,7 @@ impl Inner {
         self.relayed.values().any(|reports| !reports.is_empty())
     }
 
+    /// Dequeues up to `most` changed flows, which then count as in flight.
     fn take_changes(&mut self, most: usize) -> Vec<Key> {
         let keys: Vec<_> = self.changes.iter().take(most).copied().collect();
         for key in &keys {
@@ -129,6 +130,7 @@ impl Outbox {
         }
 
         if inner.changes.len() + keys.len() > MAX_QUEUED_CHANGES {
+            // A full sync replaces a queue that would overflow.
             inner.changes.clear();
             inner.sweep = Some(Sweep::All);
         } else {
@@ -282,6 +284,7 @@ impl Outbox {
 
         let has_restarted = inner.life != Some(life);
         inner.life = Some(life);
+        // A new agent knows no earlier report, and may be of another version.
         if has_restarted {
             inner.knows_no_sessions = false;
             inner.udp_reports = UdpReports::default();

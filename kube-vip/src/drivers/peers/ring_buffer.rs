@@ -24,6 +24,7 @@ pub(super) async fn run(shared: Arc<Shared>, changes: [RingBuf<MapData>; 2]) {
     tokio::join!(v4, v6);
 }
 
+/// Reads one ring buffer in batches, and queues the changed flows and sessions for all peers.
 async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
     let mut ring: AsyncFd<_> = match poll(ring) {
         Ok(ring) => ring,
@@ -46,7 +47,7 @@ async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
         }
         ready.clear_ready();
 
-        // Session affinity events are replicated separately.
+        // `follow_up` records the session affinity events and returns true for them. They are replicated separately.
         keys.retain(|key| !shared.sessions.follow_up(key));
         shared.broadcast_sessions();
         if !keys.is_empty() {

@@ -61,7 +61,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
     };
     sender.wait_before_connect(delay).await;
 
-    let mut refresh = Instant::now() + REFRESH_INTERVAL;
+    let mut refresh_at = Instant::now() + REFRESH_INTERVAL;
     // Greet first, to learn the peer's incarnation ID.
     let mut message = Some(Message::Greeting);
     let mut backoff = Backoff::default();
@@ -72,14 +72,16 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
         {
             sender.back_off(pause, &mut backoff).await;
         }
+        // Only greetings are sent until the peer accepts one.
         if !sender.outbox.is_reachable() {
             message = Some(Message::Greeting);
             continue;
         }
 
         backoff = Backoff::default();
-        if Instant::now() >= refresh {
-            refresh = Instant::now() + REFRESH_INTERVAL;
+        // An owner resends the flows in use, so that the peer's copies do not expire.
+        if Instant::now() >= refresh_at {
+            refresh_at = Instant::now() + REFRESH_INTERVAL;
             if sender.shared.snapshot().owns_any() {
                 sender.outbox.sweep_by(Sweep::Since(sender.began));
             }
@@ -137,7 +139,7 @@ impl PeerSender {
 
     /// Makes a message of the outbox's next batch, or waits for work. Returns `None` if there is nothing to send yet.
     async fn next_message(&mut self) -> Option<Message> {
-        let Some(next) = self.outbox.next(MAX_BATCH) else { return self.wait().await };
+        let Some(next) = self.outbox.next(MAX_BATCH) else { return self.wait_for_work().await };
 
         let message = match next {
             Next::Changes(keys) => self.read(keys).await,
@@ -192,7 +194,7 @@ impl PeerSender {
     }
 
     /// Waits for the next scan batch or keepalive. Returns `None` if the outbox may have new work.
-    async fn wait(&mut self) -> Option<Message> {
+    async fn wait_for_work(&mut self) -> Option<Message> {
         // A greeting marks the end of a sync, so none is sent during a scan.
         let keepalive = {
             let pace = self.pace.borrow_and_update();
@@ -202,7 +204,7 @@ impl PeerSender {
         };
 
         let sweep = &mut self.sweep;
-        let found = async {
+        let batch = async {
             match sweep {
                 Some(sweep) => sweep.recv().await,
                 None => std::future::pending().await,
@@ -211,10 +213,11 @@ impl PeerSender {
         tokio::select! {
             biased;
             () = self.outbox.work.notified() => None,
-            found = found => {
-                if let Some(found) = found {
-                    return Some(Message::Translations(found));
+            batch = batch => {
+                if let Some(batch) = batch {
+                    return Some(Message::Translations(batch));
                 }
+                // The scan is complete, which a greeting tells the peer.
                 self.sweep = None;
                 self.outbox.swept();
                 Some(Message::Greeting)
@@ -250,7 +253,8 @@ impl PeerSender {
 
         match Response::decode(&answer) {
             Some(Response { outcome: Outcome::Accepted, life }) => {
-                if self.outbox.record_accepted(life, translations, strays) {
+                let is_new_agent = self.outbox.record_accepted(life, translations, strays);
+                if is_new_agent {
                     self.queue_full_sync();
                 }
                 Ok(())
@@ -279,6 +283,8 @@ impl PeerSender {
     }
 }
 
+/// Waits for `interval`. On an idle connection, it then also waits for the peer's greeting, or for about
+/// [`IDLE_DELAY`].
 async fn keepalive_due(outbox: &Outbox, interval: Duration, is_idle: bool) {
     if !is_idle {
         return sleep(interval).await;
@@ -322,6 +328,7 @@ fn scan_translations(shared: &Shared, sweep: Sweep, batches: &mpsc::Sender<Vec<N
     let result = records.translations(|scanned| {
         let selected = scanned.iter().filter(|known| should_replicate(known, sweep, &snapshot));
         let selected: Vec<_> = selected.map(|known| translated(&snapshot, known)).collect();
+        // Returning false, once the receiver is gone, stops the scan.
         selected.chunks(MAX_BATCH).all(|chunk| batches.blocking_send(chunk.to_vec()).is_ok())
     });
     if let Err(error) = result {
@@ -350,6 +357,7 @@ fn should_replicate(known: &Translation, sweep: Sweep, snapshot: &MapSnapshot) -
     let owned = snapshot.owns(&known.flow.vip.ip());
     let used = match sweep {
         Sweep::All => true,
+        // This is `seen >= second` on a clock that wraps around.
         Sweep::Since(second) => known.seen.wrapping_sub(second) < u32::MAX / 2,
     };
     let tcp = known.flow.protocol == TCP;

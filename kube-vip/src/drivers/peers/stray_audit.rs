@@ -21,6 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// Many reports are audited less often: the pause is at least this multiple of the scan's CPU time.
 const PAUSE_FACTOR: u32 = 1000;
 
+/// Periodically asks each peer which of the connections that it has reported have ended.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut pause = INTERVAL;
     loop {

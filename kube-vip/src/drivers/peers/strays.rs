@@ -41,6 +41,8 @@ const MAX_PEERS_TO_TELL: usize = 64;
 
 /// The peers that are told of a session for which no other host has a part yet.
 const WITNESSES: usize = 2;
+/// The `NODES` index in a slot that names no host.
+const EMPTY_SLOT: u16 = 0;
 
 /// How long the task sleeps if no scan is due.
 const IDLE: Duration = Duration::from_secs(3600);
@@ -56,6 +58,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
             timeout_at(rescan_at.min(udp_scan_at), shared.moved.notified()).await.is_ok();
 
         let began = Instant::now();
+        // A full scan covers TCP connections too. It follows each change, and is repeated once after it.
         let is_full = has_changed || began >= rescan_at;
         if is_full {
             rescan_at = began + if has_changed { RESCAN_DELAY } else { IDLE };
@@ -68,6 +71,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 
         let interval = if has_udp { UDP_SCAN_INTERVAL } else { IDLE };
         udp_scan_at = beat::after(began, interval.max(duration * UDP_SCAN_DELAY_FACTOR));
+        // The pause limits the CPU time of scans while the tables keep changing.
         if is_full {
             sleep(MIN_SCAN_DELAY.max(duration * SCAN_DELAY_FACTOR)).await;
         }
@@ -97,37 +101,38 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     let snapshot = shared.snapshot();
     let mut finder = Finder::new(&snapshot);
 
-    let mut connections = HashMap::<Symbol, Vec<Recorded>>::new();
+    let mut connections_by_host = HashMap::<Symbol, Vec<Recorded>>::new();
     let mut udp_flows = Vec::new();
     records.open_flows(|record, is_proxied| {
         if record.flow.is_udp() {
             udp_flows.push(record);
         } else if is_full {
             for host in finder.connection_hosts(&record.flow, is_proxied) {
-                connections.entry(host).or_default().push(record);
+                connections_by_host.entry(host).or_default().push(record);
             }
         }
     })?;
 
     let now = Records::now();
-    let tracked = shared.udp_sessions().update(&udp_flows, now);
+    let local_sessions = shared.udp_sessions().update(&udp_flows, now);
     let peers = shared.outboxes().len();
-    let tells_all = peers <= MAX_PEERS_TO_TELL && peers * tracked.len() <= MAX_REPORTS_TO_ALL;
+    let tells_all =
+        peers <= MAX_PEERS_TO_TELL && peers * local_sessions.len() <= MAX_REPORTS_TO_ALL;
     finder.witnesses = witnesses(shared);
 
-    let mut sessions = HashMap::<Symbol, Vec<Recorded>>::new();
-    for session in tracked {
+    let mut sessions_by_host = HashMap::<Symbol, Vec<Recorded>>::new();
+    for session in local_sessions {
         for host in finder.possible_hosts(&session.flow, tells_all) {
-            sessions.entry(host).or_default().push(session);
+            sessions_by_host.entry(host).or_default().push(session);
         }
     }
 
     for (name, outbox) in shared.outboxes().values() {
         let host = Symbol::from(name);
         if is_full {
-            outbox.strays(connections.remove(&host).unwrap_or_default());
+            outbox.strays(connections_by_host.remove(&host).unwrap_or_default());
         }
-        outbox.udp_sessions(sessions.remove(&host).unwrap_or_default(), now);
+        outbox.udp_sessions(sessions_by_host.remove(&host).unwrap_or_default(), now);
     }
 
     if is_full {
@@ -247,6 +252,7 @@ impl<'a> Finder<'a> {
         }
 
         let mut hosts = self.next_hosts(flow);
+        // No other host would get its packets, so the witnesses keep the report and can relay it.
         if hosts.is_empty() {
             hosts.clone_from(&self.witnesses);
         }
@@ -281,7 +287,7 @@ impl<'a> Finder<'a> {
         let frontend = self.snapshot.frontends.get(&port)?;
         // Each node's table points to its own service proxy, so packets stay on the owner, as with an empty slot.
         if self.is_left_to_owners_proxy(flow) {
-            return Some((0, false));
+            return Some((EMPTY_SLOT, false));
         }
         let slots = self.tables.entry(port).or_insert_with(|| frontend.nodes());
         Some((*slots.get(frontend.slot(flow)?)?, frontend.frontend.routed))

@@ -41,20 +41,22 @@ impl UdpSessions {
     /// start times.
     pub(super) fn update(&mut self, records: &[Recorded], now: u32) -> Vec<Recorded> {
         let previous = std::mem::take(&mut self.sessions);
+        // Known sessions are carried over first, so that the limit only turns away new ones.
         for record in records {
             if let Some(session) = previous.get(&record.flow) {
                 self.sessions.insert(record.flow, *session);
             }
         }
 
+        // An earlier agent's sessions are backdated, so that they do not yield as new ones would.
         let age = if self.is_inherited { PROVISIONAL_SECONDS + 1 } else { 0 };
-        let new = Session { since: now.saturating_sub(age), contested_at: None };
+        let new_session = Session { since: now.saturating_sub(age), contested_at: None };
         self.is_inherited = false;
 
         let mut reports = Vec::new();
         for &Recorded { flow, since: last_used } in records {
             if self.sessions.len() < MAX_SESSIONS {
-                self.sessions.entry(flow).or_insert(new);
+                self.sessions.entry(flow).or_insert(new_session);
             }
 
             // Peers follow the latest report, so an unused duplicate would draw the session away from its Pod.
@@ -67,8 +69,8 @@ impl UdpSessions {
         reports
     }
 
-    /// Notes a peer's report. Returns whether a local flow with these ports is a datagram of that session that went
-    /// astray.
+    /// Notes a peer's report of a session. Returns whether that session displaces a local flow with the same ports,
+    /// which then began with a misdirected datagram.
     pub(super) fn receive(&mut self, reported: &Recorded, now: u32) -> bool {
         // This host has not reported its flow, so the other one keeps its own.
         let Some(session) = self.sessions.get_mut(&reported.flow) else {
@@ -78,6 +80,7 @@ impl UdpSessions {
         if yields(session.since, reported.since, now) {
             return true;
         }
+        // Neither side yields, so both keep their session.
         if !yields(reported.since, session.since, now) {
             session.contested_at = Some(now);
         }

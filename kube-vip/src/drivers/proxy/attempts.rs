@@ -76,7 +76,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Waits until the next attempt is due. Fails with `end` if there is none.
+    /// Notes that the attempt on `server`, begun at `started`, has failed, and waits until the next is due. Fails with
+    /// `end` if none is left.
     pub(super) async fn prepare_retry(
         &mut self,
         server: Arc<Server>,
@@ -89,6 +90,7 @@ impl<'a> Attempts<'a> {
 
         self.failed.push(server);
         let Some(limit) = self.settings.options.proxy.retries else {
+            // Without `retries`, other servers are tried for one round, and none twice.
             let tries_all = self.settings.mode == Mode::Gateway;
             let may_go_on = tries_all || self.failed.len() < SERVERS_PER_ROUND;
             return if may_go_on && self.can_move() { Ok(()) } else { Err(end) };
@@ -98,7 +100,9 @@ impl<'a> Attempts<'a> {
         let is_sticky = self.is_sticky();
         let may_move = !is_sticky || self.retries + 1 >= limit;
         let moves = may_move && self.failed.len() < SERVERS_PER_ROUND && self.can_move();
-        if moves && !is_sticky && end != End::ConnectTimeout && limit > 0 {
+        // A refusal costs no time, so trying the next server does not count as a retry.
+        let is_free = moves && !is_sticky && end != End::ConnectTimeout && limit > 0;
+        if is_free {
             return Ok(());
         }
 
@@ -107,6 +111,7 @@ impl<'a> Attempts<'a> {
         }
         self.retries += 1;
 
+        // After a pause, the servers that have failed may be tried again.
         if !moves {
             self.failed.clear();
             sleep_until(started + RETRY_PAUSE.min(self.settings.connect_timeout())).await;

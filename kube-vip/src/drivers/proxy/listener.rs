@@ -79,8 +79,9 @@ pub(super) struct Session {
 }
 
 impl Listener {
-    /// Binds `address` before returning, unless its sockets are among the `inherited` ones. `shared` comes from
-    /// [`Self::share_ports`].
+    /// Opens the sockets for `address` and its port range, and starts to accept on `threads`. `inherited` sockets are
+    /// used instead of binding. `shared` comes from [`Self::share_ports`], and lists the addresses that outgoing
+    /// listeners still hold.
     pub(super) fn start(
         address: SocketAddr,
         selector: &Arc<Selector>,

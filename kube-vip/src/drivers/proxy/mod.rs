@@ -108,6 +108,7 @@ impl Proxies {
         self.listeners.get(address).map(Listener::traffic)
     }
 
+    /// Gives each wanted load balancer an up-to-date selector, and drains the selectors of removed ones.
     fn update_selectors(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) {
         let by_name: BTreeMap<_, _> = wanted.values().map(|proxy| (&proxy.name, proxy)).collect();
 
@@ -128,6 +129,7 @@ impl Proxies {
                 return true;
             }
             selector.drain();
+            // Each open connection holds a reference.
             Arc::strong_count(selector) > 1
         });
 

@@ -48,11 +48,11 @@ impl BgpAnnouncer {
         let is_obsolete = |session: &mut Handle| {
             !peerings.iter().any(|new| is_same_session(&session.peering, new))
         };
-        let mut ending = Vec::new();
+        let mut stopping = Vec::new();
         for session in old.extract_if(.., is_obsolete) {
             let address = session.peering.router.address.clone();
             let task = tokio::spawn(session.stop(ShutdownReason::Deconfigured));
-            ending.push((address, task));
+            stopping.push((address, task));
         }
 
         for peering in peerings {
@@ -63,8 +63,9 @@ impl BgpAnnouncer {
                 continue;
             }
 
+            // A new session waits until the old one with the same router has ended.
             let replaced =
-                ending.extract_if(.., |(address, _)| *address == peering.router.address).next();
+                stopping.extract_if(.., |(address, _)| *address == peering.router.address).next();
             let predecessor = replaced.map(|(_, task)| task);
             let shared = Arc::clone(&self.shared);
             let routes = self.desired_routes.subscribe();
@@ -88,6 +89,7 @@ impl Announcer for BgpAnnouncer {
         self.options = Arc::clone(&config.features);
     }
 
+    /// Publishes the routes to the session tasks, and matches the sessions to the configured routers.
     fn apply(&mut self, desired: &Announcements) {
         if self.shutdown_reason.is_some() {
             return;
@@ -102,6 +104,8 @@ impl Announcer for BgpAnnouncer {
             if routing.drained {
                 desired_routes.drain();
             } else if routing.converged || desired_routes.routes.is_some() {
+                // Before the first convergence the routes stay unknown, so that routers keep those of a graceful
+                // restart. Losing convergence later withdraws them.
                 let routes =
                     if routing.converged { Arc::clone(&routing.bgp) } else { Arc::default() };
                 *desired_routes = DesiredRoutes {
@@ -120,6 +124,7 @@ impl Announcer for BgpAnnouncer {
     fn trouble(&self) -> Option<String> {
         let sessions = self.sessions();
         if sessions.is_empty() {
+            // An agent that may also announce on a link can do without a router.
             if self.options.is_mixed {
                 return None;
             }
@@ -138,6 +143,7 @@ impl Announcer for BgpAnnouncer {
         self.sessions.iter().map(Handle::report).collect()
     }
 
+    /// Keeps the routes for the next agent if graceful restart allows it; otherwise starts to drain them.
     fn leave(&mut self, keeps_data_plane: bool) {
         let is_graceful = |session: &Handle| session.peering.speaker.restart_time.is_some();
         let is_drained = self.desired_routes.borrow().drained_at.is_some();
@@ -152,6 +158,7 @@ impl Announcer for BgpAnnouncer {
     fn stop(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let drained_at = self.desired_routes.borrow().drained_at;
+            // Routers get the rest of the drain delay to move to other paths.
             if self.sessions().iter().any(|session| session.announced > 0) {
                 sleep_until(drained_at.map_or_else(Instant::now, |at| at + DRAIN_DELAY)).await;
             }

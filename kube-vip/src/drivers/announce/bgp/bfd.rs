@@ -76,6 +76,7 @@ impl Bfd {
         };
         let _context = thread.runtime.enter();
 
+        // Sessions from one local address share a receiver, because only one socket can bind its port.
         let receiver = match thread.receivers.get(&local).and_then(Weak::upgrade) {
             Some(receiver) => receiver,
             None => Arc::new(Receiver::open(local)?),
@@ -127,6 +128,7 @@ impl Monitor {
     }
 }
 
+/// Drives one BFD session and publishes its health. Once nobody watches that, it sends `AdminDown` and returns.
 async fn run(
     mut session: Session,
     sender: std::net::UdpSocket,
@@ -205,9 +207,12 @@ impl Drop for Receiver {
 /// A socket filter for packets that no router has forwarded (RFC 5881 §5).
 fn from_this_link(v4: bool) -> [SockFilter; 4] {
     use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, SKF_NET_OFF};
-    let ttl = SKF_NET_OFF + if v4 { 8 } else { 7 };
+    // The offset of the TTL in an IPv4 header, or of the hop limit in an IPv6 header.
+    let ttl_offset = SKF_NET_OFF + if v4 { 8 } else { 7 };
+
+    // Load that byte; accept the whole packet if it equals `TTL`, and drop it otherwise.
     [
-        SockFilter::new((BPF_LD | BPF_B | BPF_ABS) as u16, 0, 0, ttl.cast_unsigned()),
+        SockFilter::new((BPF_LD | BPF_B | BPF_ABS) as u16, 0, 0, ttl_offset.cast_unsigned()),
         SockFilter::new((BPF_JMP | BPF_JEQ | BPF_K) as u16, 0, 1, TTL.into()),
         SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, u32::MAX),
         SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, 0),

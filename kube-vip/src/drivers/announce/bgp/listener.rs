@@ -44,17 +44,19 @@ impl Listeners {
     }
 }
 
+/// Listens for routers that share a port and family. It retries forever, and reports each failure but the first to
+/// their sessions.
 async fn run(routers: Vec<Passive>) {
     let peerings: Vec<_> = routers.iter().map(|router| (router.address, &router.peering)).collect();
-    let mut is_first = true;
+    let mut is_first_failure = true;
 
     loop {
         let error = match socket::listen(&peerings) {
             Ok(listener) => accept(&listener, &routers).await,
             Err(error) => error,
         };
-        if is_first {
-            is_first = false;
+        if is_first_failure {
+            is_first_failure = false;
             sleep(FIRST_RETRY).await;
             continue;
         }

@@ -38,10 +38,12 @@ impl Tracker {
     /// Rereads the addresses if they may have changed. A failure keeps the previous next hops. Cancel safe.
     pub(super) async fn refresh(&mut self) {
         let is_current = self.events.as_mut().is_some_and(|events| events.try_next().is_none());
-        if is_current && self.misses.is_none_or(|misses| misses == 0) {
+        let is_local_missing = self.misses.is_some_and(|misses| misses > 0);
+        if is_current && !is_local_missing {
             return;
         }
 
+        // Subscribe before listing, so that no change falls between the two.
         self.events = None;
         let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
         let events = Events::open(&groups, EVENT_BUFFER).ok();
@@ -59,6 +61,8 @@ impl Tracker {
         self.misses >= Some(MAX_MISSES)
     }
 
+    /// The local address for its own family. For the other family, the router's configured next hop or else the one
+    /// found on the interface.
     pub(super) fn next_hops(&self, router: &Router) -> NextHops {
         let Router { next_hop4: v4, next_hop6: v6, .. } = *router;
         let (found4, found6) = match self.other {
@@ -77,6 +81,8 @@ impl Tracker {
         }
     }
 
+    /// Picks the next hop of the other family from the interface that has the local address, or counts a miss if none
+    /// has it.
     fn select(&mut self, addresses: &[(AddressHeader, IpAddr)]) {
         let Some((own, _)) = addresses.iter().find(|(_, address)| *address == self.local) else {
             self.misses = self.misses.map(|misses| misses.saturating_add(1));

@@ -267,6 +267,7 @@ async fn stop_requested(stop_request: &mut ShutdownReceiver) -> ShutdownReason {
 }
 
 impl Task {
+    /// Connects and runs sessions, with backoff between them, until a stop is requested.
     async fn run(
         mut self,
         mut stop_request: ShutdownReceiver,
@@ -335,6 +336,7 @@ impl Task {
         })
     }
 
+    /// Waits for a passive router to connect; dials any other after `pause`.
     async fn connect(&mut self, pause: Duration) -> Result<TcpStream, String> {
         if self.peering.router.passive {
             self.enter(State::Active);
@@ -378,6 +380,7 @@ impl Task {
             shutdown_reason = stop_requested(stop_request) => Outcome::Stopped(shutdown_reason),
         };
 
+        // A shutdown withdraws the routes before the Cease. A restart sends neither, so the router keeps them.
         match outcome {
             Outcome::Stopped(ShutdownReason::Shutdown) => {
                 session.offer(Offer::default());
@@ -418,10 +421,11 @@ impl Task {
 
         loop {
             let now = Instant::now();
+            // Periodically make sure that BFD runs, and that the local address still exists.
             if next_check <= now {
                 next_check = now + CHECK_INTERVAL;
                 needs_publish = true;
-                self.watch_path(local, remote);
+                self.ensure_bfd(local, remote);
                 addresses.refresh().await;
                 if addresses.is_local_removed() {
                     return Outcome::Broken(format!("local address {} was removed", local.ip()));
@@ -430,8 +434,9 @@ impl Task {
 
             session.set_next_hops(addresses.next_hops(&self.peering.router));
             let is_stalled = (self.shared.is_stalled)();
+            // The routes are held back until BFD is up, or the wait for it is over.
             bfd_deadline = bfd_deadline.filter(|deadline| now < *deadline && self.lacks_bfd());
-            let changes_at = match (bfd_deadline, &routes) {
+            let routes_change_at = match (bfd_deadline, &routes) {
                 (Some(deadline), _) => Some(deadline),
                 (None, Some(routes)) => routes.offer(session, is_stalled, now),
                 (None, None) => None,
@@ -439,7 +444,9 @@ impl Task {
 
             let earlier_failures = bfd_failures;
             bfd_failures = self.monitor.as_ref().map(|monitor| monitor.health().failures);
-            if earlier_failures.is_some() && earlier_failures < bfd_failures {
+            // Only a failure during this connection ends it.
+            let has_path_failed = earlier_failures.is_some() && earlier_failures < bfd_failures;
+            if has_path_failed {
                 session.close(Notification::BFD_DOWN);
                 return Outcome::Broken("BFD detected a path failure".to_owned());
             }
@@ -454,7 +461,7 @@ impl Task {
             }
             needs_publish = true;
 
-            let deadlines = [session.deadline().map(Instant::from_std), changes_at];
+            let deadlines = [session.deadline().map(Instant::from_std), routes_change_at];
             let wake = deadlines.into_iter().flatten().fold(next_check, Instant::min);
             tokio::select! {
                 read = reader.read(&mut buffer) => match read {
@@ -508,7 +515,7 @@ impl Task {
     }
 
     /// Ensures that BFD runs between the connection's endpoints. BGP continues if BFD fails to start.
-    fn watch_path(&mut self, local: SocketAddr, remote: SocketAddr) {
+    fn ensure_bfd(&mut self, local: SocketAddr, remote: SocketAddr) {
         let Some(timers) = self.peering.router.bfd else { return };
         if self.monitor.as_ref().is_some_and(|monitor| monitor.is_between(local, remote)) {
             return;
@@ -525,6 +532,8 @@ impl Task {
         self.bfd_error = error;
     }
 
+    /// Copies the session's state to the report. A newly established session also clears the memory of earlier
+    /// failures.
     fn publish(&mut self, session: &Session) {
         if session.state() == State::Established
             && self.reports.borrow().state != State::Established
@@ -544,6 +553,7 @@ impl Task {
         });
     }
 
+    /// Reports that there is no session, and logs `error` unless it repeats the last one.
     fn fail(&self, error: String) {
         let is_known = |report: &SessionReport| {
             report.state != State::Established && report.error.as_ref() == Some(&error)

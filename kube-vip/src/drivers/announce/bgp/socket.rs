@@ -107,6 +107,8 @@ fn open(remote: IpAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
+/// Binds to `port`, and to the configured source interface and source address. An address of another family than
+/// `remote` is ignored.
 fn bind(
     socket: &Socket,
     Peering { speaker, .. }: &Peering,

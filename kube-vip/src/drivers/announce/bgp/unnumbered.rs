@@ -37,12 +37,14 @@ pub(super) async fn find(interface: &str, port: u16) -> Result<SocketAddr, Strin
     }
 }
 
+/// Prompts the routers on `interface` to reply. Returns the first one's link-local address, and the interface's index.
 async fn solicit(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
     let index = if_nametoindex(interface)?;
 
     // The kernel fills the checksum in (RFC 3542 §3.1).
     let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
     socket.bind_device(Some(interface.as_bytes()))?;
+    // Neighbour discovery messages with any other hop limit are discarded (RFC 4861 §6.1).
     socket.set_multicast_hops_v6(255)?;
     socket.set_multicast_loop_v6(false)?;
     socket.set_nonblocking(true)?;
@@ -62,6 +64,7 @@ async fn solicit(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
     }
 
     loop {
+        // Only the first byte of a message is read: its ICMPv6 type.
         let mut kind = [0];
         if let (1, SocketAddr::V6(from)) = socket.recv_from(&mut kind).await?
             && matches!(kind, [ROUTER_ADVERTISEMENT | ECHO_REPLY])

@@ -92,7 +92,8 @@ impl Schedule {
     /// skipped.
     pub(super) fn sent(&mut self, now: Instant, cadence: Cadence) -> Instant {
         // The link was down for a while, so restart the burst for the neighbours that missed it.
-        if self.failures > 1 {
+        let has_failed_repeatedly = self.failures > 1;
+        if has_failed_repeatedly {
             *self = Self::new(now, self.number);
         }
         self.failures = 0;
@@ -106,15 +107,16 @@ impl Schedule {
         let last = BURST.len() - 1;
         let earliest = now + cadence.burst_gap();
         let due = |round: usize| self.started + BURST[round];
-        let mut next = (self.round + 1..=last).find(|round| due(*round) > earliest);
+        let mut next_round = (self.round + 1..=last).find(|round| due(*round) > earliest);
         // An address that must wait for its turn is repeated at least once.
-        if next.is_none() && self.round < last && cadence.turns > 1 {
-            next = Some(last);
+        if next_round.is_none() && self.round < last && cadence.turns > 1 {
+            next_round = Some(last);
         }
 
-        self.round = next.unwrap_or(BURST.len());
-        match next {
+        self.round = next_round.unwrap_or(BURST.len());
+        match next_round {
             Some(round) => due(round).max(earliest),
+            // The burst is over. Addresses are spread over the turns by their numbers.
             None => now + cadence.interval * (1 + self.number % cadence.turns),
         }
     }

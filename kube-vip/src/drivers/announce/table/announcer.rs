@@ -112,6 +112,7 @@ pub async fn remove_left(run_dir: &Path, instance: &str) -> Result<Vec<String>, 
         .collect())
 }
 
+/// Removes the routes that the ledger lists, empties it, and returns those that were in the kernel.
 async fn clear(ledger: &mut Ledger) -> Result<Vec<Key>, NetlinkError> {
     let mut removed = Vec::new();
     if !ledger.keys().is_empty() {
@@ -147,6 +148,7 @@ struct Difference {
 }
 
 impl Writer {
+    /// Follows `desired` from the first converged or drained plan until its sender is dropped, then removes the routes.
     async fn run(
         mut self,
         mut desired: watch::Receiver<Routing>,
@@ -180,7 +182,8 @@ impl Writer {
             let reasserts = reassert_at.is_some_and(|time| time <= now);
             if reasserts {
                 reassert_at = self.table.reassert.map(|period| now + period);
-                self.realm = 3 - self.realm;
+                // The kernel reports a replaced route only if it differs, so the realm alternates.
+                self.realm = if self.realm == 1 { 2 } else { 1 };
             }
 
             let is_grace_over = now >= grace_ends;
@@ -217,25 +220,26 @@ impl Writer {
         routes
     }
 
-    /// Adds missing routes, then removes stale ones. Continues after errors and returns the first.
+    /// Adds missing routes, then removes stale ones. Continues after errors and returns the first. Once
+    /// `is_grace_over`, a previous agent's routes count as stale. `reasserts` rewrites correct routes too.
     async fn write(
         &mut self,
         wanted: &BTreeMap<Key, Route>,
-        sweeps: bool,
+        is_grace_over: bool,
         reasserts: bool,
     ) -> Result<(), String> {
         let requests = Requests::open().map_err(|error| error.to_string())?;
         let present = routes::list(&requests).await.map_err(|error| error.to_string())?;
 
-        self.inherited.retain(|key| !sweeps && !wanted.contains_key(key));
-        let cleans = sweeps && std::mem::take(&mut self.cleans);
+        self.inherited.retain(|key| !is_grace_over && !wanted.contains_key(key));
+        let cleans = is_grace_over && std::mem::take(&mut self.cleans);
         let Difference { missing, stale, conflicts: mut errors } =
             self.compare(present, wanted, cleans, reasserts);
 
-        let mut kept: BTreeSet<Key> = wanted.keys().chain(&self.inherited).copied().collect();
+        let mut recorded: BTreeSet<Key> = wanted.keys().chain(&self.inherited).copied().collect();
         // Record the routes before adding them, so that a crash cannot leak any.
         let stale_keys = stale.iter().map(|route| route.key);
-        self.ledger.set(kept.iter().copied().chain(stale_keys).collect());
+        self.ledger.set(recorded.iter().copied().chain(stale_keys).collect());
 
         let realm = reasserts.then_some(self.realm);
         for chunk in missing.chunks(MAX_CONCURRENT_REQUESTS) {
@@ -248,14 +252,16 @@ impl Writer {
         for route in stale {
             if let Err(error) = route.remove(&requests).await {
                 errors.push(error.to_string());
-                kept.insert(route.key);
+                recorded.insert(route.key);
             }
         }
-        self.ledger.set(kept);
+        self.ledger.set(recorded);
 
         errors.into_iter().next().map_or(Ok(()), Err)
     }
 
+    /// Compares the kernel's routes with the wanted ones. With `cleans`, any unwanted route of our table and protocol
+    /// is stale. With `reasserts`, correct routes count as missing.
     fn compare(
         &self,
         present: Vec<Route>,
@@ -269,11 +275,12 @@ impl Writer {
 
         for route in present {
             let Key { table, address, protocol } = route.key;
-            let ours = Key { protocol: self.table.protocol, ..route.key };
-            let is_foreign = protocol != ours.protocol && protocol != BOOT;
+            let our_key = Key { protocol: self.table.protocol, ..route.key };
+            let is_foreign = protocol != our_key.protocol && protocol != BOOT;
             if wanted.get(&route.key) == Some(&route) && !reasserts {
                 missing.remove(&route.key);
-            } else if is_foreign && missing.remove(&ours).is_some() {
+            } else if is_foreign && missing.contains_key(&our_key) {
+                missing.remove(&our_key);
                 conflicts.push(format!(
                     "table {table} has a route to {address} of protocol {protocol}; not \
                      replacing it"
@@ -281,7 +288,7 @@ impl Writer {
             }
 
             let is_ours = self.ledger.keys().contains(&route.key)
-                || (cleans && table == self.table.id && protocol == ours.protocol);
+                || (cleans && table == self.table.id && protocol == our_key.protocol);
             if is_ours && !wanted.contains_key(&route.key) && !self.inherited.contains(&route.key) {
                 stale.push(route);
             }
@@ -312,5 +319,6 @@ async fn route_changed(events: &mut Events, wanted: &BTreeMap<Key, Route>) {
         }
     }
 
+    // The event stream has ended, so fall back to polling.
     sleep(RETRY).await;
 }

@@ -48,7 +48,8 @@ pub(super) fn line(record: &Record, format: LogFormat, now: Timestamp, total: Du
 }
 
 impl Line {
-    /// Each step counts from the end of the previous one.
+    /// Writes the duration of each step that was reached, and the total. Each step counts from the end of the previous
+    /// one.
     fn times(&mut self, record: &Record, total: Duration) {
         let steps = [
             ("queue_ms", record.assigned_after),
@@ -87,7 +88,8 @@ impl Line {
         let _ = write!(self.text, "{quote}{value}{quote}");
     }
 
-    /// Both formats use JSON's escapes, and write only printable ASCII.
+    /// Writes a text in quotes, cut at [`MAX_TEXT_BYTES`]. Both formats use JSON's escapes, and write only printable
+    /// ASCII.
     fn quoted(&mut self, key: &str, value: &str) {
         self.key(key);
         self.text.push('"');

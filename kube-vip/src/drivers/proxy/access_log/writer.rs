@@ -32,6 +32,7 @@ struct Queue {
     is_writing: bool,
 }
 
+/// Queues a line and wakes the writer thread, which starts on first use. A full queue drops the line.
 pub(super) fn submit(line: &str) {
     let mut queue = lock(&QUEUE);
     if queue.pending.len() + line.len() > MAX_PENDING_BYTES {
@@ -59,6 +60,7 @@ pub(crate) fn flush_access_log() {
     drop(CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.is_writing));
 }
 
+/// The writer thread: waits for lines, writes them in batches, and warns once if any were lost.
 fn run() {
     let mut has_warned = false;
     loop {
@@ -85,8 +87,8 @@ fn run() {
     }
 }
 
-/// Returns what could not be written. A draining agent shares the output, so each write has whole lines, and is small
-/// enough to be atomic (pipe(7)).
+/// Writes lines to standard output. Returns what could not be written. A draining agent shares the output, so each
+/// write has whole lines, and is small enough to be atomic (pipe(7)).
 fn write(mut lines: &[u8]) -> &[u8] {
     while !lines.is_empty() {
         let window = &lines[..lines.len().min(libc::PIPE_BUF)];

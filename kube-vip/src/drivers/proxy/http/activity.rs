@@ -119,7 +119,7 @@ impl State {
         self.last_progress = self.phase_started;
     }
 
-    /// Returns whether the bytes begin a request.
+    /// Notes that the client has sent bytes. Returns whether the bytes begin a request.
     fn note_read(&mut self) -> bool {
         let begins_request =
             matches!(self.phase, Phase::New | Phase::BetweenRequests) && !self.upload.is_running;
@@ -132,7 +132,8 @@ impl State {
     }
 
     fn note_write(&mut self, is_blocked: bool) {
-        if !is_blocked || !self.is_blocked {
+        let stays_blocked = is_blocked && self.is_blocked;
+        if !stays_blocked {
             self.last_progress = Instant::now();
         }
         self.is_blocked = is_blocked;
@@ -154,6 +155,7 @@ impl WatchedStream {
 }
 
 impl Drop for WatchedStream {
+    /// Tells the client of a timeout: with a reset during a response, or with status 408 during a request's head.
     fn drop(&mut self) {
         let state = self.activity.state();
         match state.timeout {
@@ -168,6 +170,7 @@ impl Drop for WatchedStream {
 }
 
 impl AsyncRead for WatchedStream {
+    /// Reads from the client and notes the progress. A request line with characters that hyper refuses is escaped.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -178,10 +181,9 @@ impl AsyncRead for WatchedStream {
             ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
 
             let read = &buffer.filled()[before..];
-            if !read.is_empty()
-                && self.activity.state().note_read()
-                && let Some(escaped) = target::escape(read)
-            {
+            let begins_request = !read.is_empty() && self.activity.state().note_read();
+            if begins_request && let Some(escaped) = target::escape(read) {
+                // Take the bytes back out of `buffer`; the escaped ones are delivered below.
                 self.unread = escaped.into();
                 buffer.set_filled(before);
             }

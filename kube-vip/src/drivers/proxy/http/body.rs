@@ -51,6 +51,7 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
+    /// Passes on the client's body once the server has consented, and records the progress of the upload.
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled<Self::Error> {
         if let Some(consent) = &mut self.consent {
             ready!(consent.as_mut().poll(context));
@@ -136,11 +137,12 @@ impl Body for ResponseBody {
 }
 
 impl Drop for ResponseBody {
+    /// Completes the log record, and returns the backend's connection to its pool if the exchange was complete.
     fn drop(&mut self) {
         let mut state = self.activity.state();
         state.enter(Phase::BetweenRequests);
         let upload = state.upload;
-        let unfinished = state.timeout.unwrap_or(End::ClientClosed);
+        let end_if_cut_short = state.timeout.unwrap_or(End::ClientClosed);
         drop(state);
 
         let Some(record) = &mut self.record else { return };
@@ -149,7 +151,7 @@ impl Drop for ResponseBody {
         // The record of the proxy's own answer already has its cause.
         let Some((connection, assignment)) = self.upstream.take() else { return };
         let is_empty = self.content.is_end_stream();
-        record.end = self.end.unwrap_or(if is_empty { End::Done } else { unfinished });
+        record.end = self.end.unwrap_or(if is_empty { End::Done } else { end_if_cut_short });
 
         // A queued request should find the connection in the pool.
         if record.end == End::Done && !upload.is_running {
@@ -169,6 +171,7 @@ pub(super) struct Tunnel {
 }
 
 impl Tunnel {
+    /// Copies bytes both ways until the tunnel closes, fails or is revoked, and records which.
     pub(super) async fn run(mut self) {
         let (Ok(client), Ok(server)) = ((&mut self.client).await, (&mut self.server).await) else {
             return;

@@ -128,7 +128,8 @@ impl Exchange {
         lock(&self.tunnel).take()
     }
 
-    /// An error closes the client's connection without an answer.
+    /// Answers one request, with a backend's response or the proxy's own error page. An error closes the client's
+    /// connection without an answer.
     pub(super) async fn proxy_request(
         &self,
         request: Request<Incoming>,
@@ -142,7 +143,7 @@ impl Exchange {
         let mut record = Some(record);
         let mut response = match self.answer(request, &settings, &mut record).await {
             Ok(response) => response,
-            Err(error) => self.describe(error, &settings, record)?,
+            Err(error) => self.error_response(error, &settings, record)?,
         };
 
         self.has_answered.store(true, Ordering::Relaxed);
@@ -155,8 +156,8 @@ impl Exchange {
         Ok(response)
     }
 
-    /// The proxy's own answer to a failed request.
-    fn describe(
+    /// The proxy's own answer to a failed request. A stale connection gets none: its error is returned.
+    fn error_response(
         &self,
         error: ProxyError,
         settings: &Settings,
@@ -191,7 +192,8 @@ impl Exchange {
         response.map(|body| ResponseBody::new(Either::Right(body), &self.activity, record, None))
     }
 
-    /// A successful response takes the record.
+    /// Validates, rewrites and forwards a request, and returns the backend's response. On success, the response or its
+    /// tunnel takes the record out of `record_slot`.
     async fn answer(
         &self,
         mut request: Request<Incoming>,
@@ -207,14 +209,15 @@ impl Exchange {
             return Ok(self.own_response(response, record_slot.take()));
         }
 
-        let awaits_consent =
+        let expects_continue =
             settings.mode == Mode::Http && request.headers().contains_key(header::EXPECT);
-        let consent = awaits_consent.then(Arc::default);
+        let consent = expects_continue.then(Arc::default);
+        // Interim responses reach the client for as long as this guard lives.
         let _pending = self.interim.forward_for(&mut request, consent.clone());
 
         let protocol = headers::upgrade(request.headers());
         let is_connect = request.method() == Method::CONNECT;
-        let client_side =
+        let client_upgrade =
             (protocol.is_some() || is_connect).then(|| hyper::upgrade::on(&mut request));
 
         let (mut parts, body) = request.into_parts();
@@ -225,9 +228,8 @@ impl Exchange {
 
         let is_tunnel = response.status() == StatusCode::SWITCHING_PROTOCOLS
             || is_connect && response.status().is_success();
-        if is_tunnel && client_side.is_none()
-            || !request::has_supported_transfer_coding(response.headers())
-        {
+        let is_unrequested_tunnel = is_tunnel && client_upgrade.is_none();
+        if is_unrequested_tunnel || !request::has_supported_transfer_coding(response.headers()) {
             return Err(ProxyError::Broken);
         }
         record.answered(response.status());
@@ -238,10 +240,11 @@ impl Exchange {
             response.headers_mut().remove(header::CONTENT_LENGTH);
         }
 
+        // A tunnel takes over the record and the assignment; otherwise the response's body keeps them.
         let mut upstream = Some((connection, assignment));
         if is_tunnel
             && let (Some(client), Some(record), Some((_, assignment))) =
-                (client_side, record_slot.take(), upstream.take())
+                (client_upgrade, record_slot.take(), upstream.take())
         {
             let server = hyper::upgrade::on(&mut response);
             let activity = self.activity.clone();
@@ -254,6 +257,8 @@ impl Exchange {
             .map(|body| ResponseBody::new(Content::Left(body), &self.activity, record, upstream)))
     }
 
+    /// Adapts a request's headers for the backend, and notes whether it logs in the connection. `protocol` is the
+    /// requested upgrade.
     fn rewrite(&self, parts: &mut Parts, protocol: Option<HeaderValue>, settings: &Settings) {
         if headers::authenticates_connection(&parts.headers) {
             self.is_bound.store(true, Ordering::Relaxed);
@@ -276,7 +281,8 @@ impl Exchange {
         }
     }
 
-    /// Sends the request until a backend has received it.
+    /// Sends the request and returns the response. After a failure it tries again, if nothing was sent, or if the
+    /// request is safe to repeat and its idle connection was dead.
     async fn forward(
         &self,
         parts: Parts,
@@ -284,7 +290,7 @@ impl Exchange {
         settings: &Settings,
         record: &mut Record,
     ) -> Result<Forwarded, ProxyError> {
-        let repetition = (parts.method.is_safe() && body.is_end_stream()).then(|| parts.clone());
+        let repeatable = (parts.method.is_safe() && body.is_end_stream()).then(|| parts.clone());
         let wants_tunnel =
             parts.method == Method::CONNECT || parts.headers.contains_key(header::UPGRADE);
         let mut request = Request::from_parts(parts, body);
@@ -309,11 +315,11 @@ impl Exchange {
 
             // No handshake has shown that the server of an idle connection still lives.
             let may_leave = connection.is_reused
-                && repetition.is_some()
+                && repeatable.is_some()
                 && !self.is_bound.load(Ordering::Relaxed);
             let socket = connection.socket;
             let server = Arc::clone(&connection.server);
-            let silence = async {
+            let server_silent = async {
                 unacknowledged(socket, settings).await;
 
                 // With no other server to try, a lost packet is no reason to give up.
@@ -325,7 +331,7 @@ impl Exchange {
             let sent = tokio::select! {
                 biased;
                 sent = self.send(&mut connection, request, settings) => sent,
-                () = silence, if may_leave => Err((ProxyError::Unreachable(End::ConnectTimeout), None)),
+                () = server_silent, if may_leave => Err((ProxyError::Unreachable(End::ConnectTimeout), None)),
             };
             let (error, unsent) = match sent {
                 Ok(response) => return Ok((response, connection, assignment)),
@@ -335,7 +341,7 @@ impl Exchange {
 
             let is_silent = matches!(error, ProxyError::Unreachable(_));
             let is_stale = connection.is_reused && matches!(error, ProxyError::Broken);
-            request = match (unsent, &repetition) {
+            request = match (unsent, &repeatable) {
                 (Some(unsent), _) => unsent,
                 (None, Some(parts)) if is_stale || is_silent => {
                     Request::from_parts(parts.clone(), RequestBody::EMPTY)
@@ -344,9 +350,11 @@ impl Exchange {
                 (None, _) => return Err(error),
             };
 
+            // Other idle connections may be just as dead.
             if origin == Origin::IdleOrNew {
                 origin = Origin::New;
             }
+            // An idle connection that was merely closed does not count against its server.
             if is_silent || !connection.is_reused {
                 let end = if is_silent { End::ConnectTimeout } else { End::ConnectFailed };
                 Box::pin(attempts.prepare_retry(server, end, Instant::now())).await?;
@@ -354,6 +362,8 @@ impl Exchange {
         }
     }
 
+    /// Gets a connection to a backend: the one that the client has logged in to, or else an idle or new one as `origin`
+    /// allows.
     async fn connect(
         &self,
         attempts: &mut Attempts<'_>,
@@ -384,7 +394,8 @@ impl Exchange {
         attempts.connect(record, open).await
     }
 
-    /// The error comes with the request if none of it was sent.
+    /// Sends the request and waits for the head of the response. The error comes with the request if none of it was
+    /// sent.
     async fn send(
         &self,
         connection: &mut Connection,
@@ -407,6 +418,7 @@ impl Exchange {
         }
     }
 
+    /// Completes when the response is overdue, with an error that blames the client if its upload has stalled.
     async fn response_timeout(&self, settings: &Settings) -> ProxyError {
         let sent = Instant::now();
         let Some(limit) = settings.response_timeout() else { return pending().await };
@@ -434,6 +446,7 @@ async fn unacknowledged(socket: RawFd, settings: &Settings) {
     }
 }
 
+/// Removes the headers of the backend's connection from a response, except those of an upgrade.
 fn rewrite_response(response: &mut Response<Incoming>, mode: Mode) {
     let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     let protocol = if switches { headers::upgrade(response.headers()) } else { None };

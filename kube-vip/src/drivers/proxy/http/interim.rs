@@ -64,7 +64,7 @@ impl Interim {
             // hyper sends 100 itself, and 101 is handled as the final response.
             let status = response.status();
             if status != StatusCode::CONTINUE && status != StatusCode::SWITCHING_PROTOCOLS {
-                interim.put(number, status, response.headers());
+                interim.enqueue(number, status, response.headers());
             } else if let Some(consent) = &consent {
                 consent.notify_one();
             }
@@ -79,7 +79,8 @@ impl Interim {
         }
     }
 
-    fn put(&self, number: u64, status: StatusCode, headers: &HeaderMap) {
+    /// Serializes and queues an interim response to request `number`, unless that request is over or the queue is full.
+    fn enqueue(&self, number: u64, status: StatusCode, headers: &HeaderMap) {
         let mut headers = headers.clone();
         headers::strip(&mut headers);
         let mut head = BytesMut::new();

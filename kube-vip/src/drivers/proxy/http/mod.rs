@@ -47,6 +47,7 @@ pub(super) async fn serve(
 ) {
     let client = session.client.address;
     if !settings.admits(client.ip().to_canonical()) {
+        // Dropping the record writes its line to the access log.
         Record::new(settings, client).end = End::Denied;
         return socket::reset(&stream);
     }
@@ -67,6 +68,7 @@ pub(super) async fn serve(
         Poll::Ready(activity.time_out(end).map(|end| (end, StatusCode::REQUEST_TIMEOUT)))
     });
 
+    // A request that failed before its head was complete has no record yet, so one is logged here.
     if let Some((end, status)) = unlogged_end.await {
         let mut record = Record::new(Arc::clone(&settings), client);
         record.answered(status);
@@ -74,7 +76,7 @@ pub(super) async fn serve(
     }
 }
 
-/// Returns a failure that no request's record has.
+/// Serves the connection's requests, and then its tunnel, if any. Returns a failure that no request's record has.
 async fn serve_requests(
     stream: TcpStream,
     exchange: &Exchange,

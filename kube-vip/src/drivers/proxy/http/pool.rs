@@ -82,6 +82,7 @@ impl Pool {
         }
     }
 
+    /// Connects to `server`, with TLS if its URL asks for that.
     pub(super) async fn open(
         self: &Arc<Self>,
         server: Arc<Server>,
@@ -95,7 +96,8 @@ impl Pool {
         if settings.mode == Mode::Gateway {
             options.set_tcp_user_timeout(Some(ACK_TIMEOUT))?;
         } else if origin != Origin::NewForTunnel {
-            // Each client opens one, so TIME-WAIT would use up the ports. Only a tunnel closes with data to send.
+            // Close with a reset later: each client opens a connection, so TIME-WAIT would use up the ports. Only a
+            // tunnel closes with data to send.
             socket::reset(&stream);
         }
 
@@ -153,6 +155,7 @@ async fn sweep(pool: Weak<Pool>) {
     }
 }
 
+/// Starts HTTP/1 on `stream`, with a task that drives the connection until it ends or the server is revoked.
 async fn handshake<S>(stream: S, server: &Server) -> io::Result<SendRequest<RequestBody>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,

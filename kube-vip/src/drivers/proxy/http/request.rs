@@ -17,6 +17,7 @@ pub(super) fn check<B>(request: &Request<B>, mode: Mode) -> Result<(), ProxyErro
     match (hosts.next(), hosts.next()) {
         (_, None) if mode != Mode::Gateway => {}
         (Some(host), None) if is_valid_host(host) => {}
+        // HTTP/1.0 has no mandatory `Host` header.
         (None, _) if request.version() != Version::HTTP_11 => {}
         (Some(_), None) => return Err(ProxyError::Refused("invalid Host header")),
         _ => return Err(ProxyError::Refused("expected exactly one Host header")),
@@ -24,10 +25,7 @@ pub(super) fn check<B>(request: &Request<B>, mode: Mode) -> Result<(), ProxyErro
     if mode == Mode::Gateway && request.method() == Method::CONNECT {
         return Err(ProxyError::Refused("CONNECT is not supported"));
     }
-    match has_supported_transfer_coding(headers) {
-        true => Ok(()),
-        false => Err(ProxyError::Coding),
-    }
+    if has_supported_transfer_coding(headers) { Ok(()) } else { Err(ProxyError::Coding) }
 }
 
 /// Whether a message uses no transfer coding other than chunked.

@@ -1,6 +1,7 @@
 //! Percent-encodes the characters of a request's target that clients send and servers accept, but hyper refuses.
 
-/// `None` unless `bytes` begin with a whole request line that has any.
+/// Returns `bytes` with the request's target percent-encoded. `None` unless they begin with a whole request line whose
+/// target needs that.
 pub(super) fn escape(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut words = bytes.splitn(3, |byte| *byte == b' ');
     let method = words.next()?;

@@ -126,6 +126,7 @@ impl Backend {
         self.server.revocation.send_replace(());
     }
 
+    /// Open connections per unit of share, in fixed point.
     fn load(&self) -> u64 {
         (u64::from(self.open()) << 16) / u64::from(self.share)
     }
@@ -163,6 +164,8 @@ pub(super) fn choose<'a>(
     }
 }
 
+/// Smooth weighted round robin: each backend earns its share as credit, and the one with the most is chosen and pays
+/// the total.
 fn round_robin(mut candidates: Vec<&mut Backend>) -> Option<&mut Backend> {
     let mut total = 0;
     for backend in &mut candidates {

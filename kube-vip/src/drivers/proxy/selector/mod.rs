@@ -94,7 +94,7 @@ impl Selector {
         client: IpAddr,
         avoided: &[Arc<Server>],
     ) -> Result<Assignment, End> {
-        let (turn, limit) = {
+        let (turn, queue_timeout) = {
             let mut state = lock(&self.0);
             let awaited = match state.choose(client, avoided) {
                 Choice::Server(server) => return Ok(self.assignment(server)),
@@ -107,8 +107,9 @@ impl Selector {
             (turn, state.settings.queue_timeout())
         };
 
-        match timeout(limit, turn).await {
+        match timeout(queue_timeout, turn).await {
             Ok(Ok(assignment)) => Ok(assignment),
+            // The queue drops a waiter for which no server is left.
             Ok(Err(_)) => Err(End::NoServer),
             Err(_) => Err(End::QueueTimeout),
         }

@@ -70,6 +70,8 @@ impl State {
         self.end_drains(now);
     }
 
+    /// Replaces the backends with the proxy's upstreams. Known ones keep their state, and removed ones drain while they
+    /// have connections.
     fn set_backends(&mut self, proxy: &Proxy, now: Instant) {
         let mut old = BTreeMap::new();
         for backend in self.backends.drain(..) {
@@ -80,14 +82,15 @@ impl State {
         let options = &self.settings.options;
         let ignores_ports =
             options.affinity_group.is_some() || options.algorithm == Algorithm::Source;
-        let mut counts = BTreeMap::new();
+        let mut counts_by_ip = BTreeMap::new();
 
         for upstream in &proxy.upstreams {
+            // A change of weight does not make it another backend.
             let key = (HttpBackend { weight: 0, ..upstream.backend.clone() }, proxy.trust.clone());
             let mut backend = old.remove(&key).unwrap_or_else(|| Backend::new(key.0, key.1));
 
             let address = backend.address();
-            let count: &mut u16 = counts.entry(address.ip()).or_default();
+            let count: &mut u16 = counts_by_ip.entry(address.ip()).or_default();
             *count = count.saturating_add(1);
             backend.id = (address.ip(), if ignores_ports { *count } else { address.port() });
 
@@ -113,34 +116,41 @@ impl State {
         }
     }
 
+    /// Picks a server for `client`, other than the `avoided` ones, and counts the connection. The client's previous
+    /// server wins while it is usable.
     pub(super) fn choose(&mut self, client: IpAddr, avoided: &[Arc<Server>]) -> Choice {
         let settings = &*self.settings;
         let is_single = settings.options.algorithm == Algorithm::Single;
         let mut clients = settings.affinity.map(|_| lock(&self.clients));
-        let known = match &clients {
+        let previous_id = match &clients {
             _ if is_single => self.last,
             Some(clients) => clients.get(client),
             None => None,
         };
 
-        let mut own = None;
+        let mut previous = None;
         let mut candidates = Vec::new();
         let mut has_pending = false;
         for backend in self.backends.iter_mut().filter(|backend| !is_avoided(backend, avoided)) {
             let keeps_client = backend.keeps_clients && !backend.is_revoked && !is_single;
-            if Some(backend.id) == known && own.is_none() && (backend.share > 0 || keeps_client) {
-                own = Some(backend);
+            if Some(backend.id) == previous_id
+                && previous.is_none()
+                && (backend.share > 0 || keeps_client)
+            {
+                previous = Some(backend);
             } else if backend.share > 0 {
                 candidates.push(backend);
             } else {
                 has_pending |= backend.is_pending;
             }
         }
-        if own.is_none() && candidates.is_empty() {
+        if previous.is_none() && candidates.is_empty() {
+            // A backend that awaits its first check is worth queueing for.
             return if has_pending { Choice::Full(None) } else { Choice::Nobody };
         }
 
-        let Some(backend) = own.or_else(|| backend::choose(candidates, settings, client)) else {
+        let Some(backend) = previous.or_else(|| backend::choose(candidates, settings, client))
+        else {
             return Choice::Full(None);
         };
         if !backend.has_room() {
@@ -155,6 +165,7 @@ impl State {
         Choice::Server(Arc::clone(&backend.server))
     }
 
+    /// Moves an unconfirmed client from the `failed` server to the next one with a share.
     pub(super) fn pass_on(&mut self, client: IpAddr, failed: &Arc<Server>) {
         let Some(lifetime) = self.settings.affinity else { return };
         let is_failed = |backend: &Backend| Arc::ptr_eq(&backend.server, failed);
@@ -182,7 +193,8 @@ impl State {
         self.queue.iter().filter(|waiter| !waiter.sender.is_closed()).count()
     }
 
-    /// Removes the waiters that now have a server, in their order.
+    /// Removes the waiters that now have a server, in their order. `freed` is the server that has room for one more
+    /// connection; with `None`, any may have room.
     ///
     /// Those who wait for one server fail with it if no other is usable. The others wait for a server to return, as in
     /// HAProxy.
@@ -192,7 +204,9 @@ impl State {
         let mut index = 0;
 
         while let Some(waiter) = self.queue.get(index) {
-            if freed.zip(waiter.awaited).is_some_and(|(freed, awaited)| freed != awaited) {
+            let awaits_another =
+                freed.zip(waiter.awaited).is_some_and(|(freed, awaited)| freed != awaited);
+            if awaits_another {
                 index += 1;
                 continue;
             }
@@ -205,6 +219,7 @@ impl State {
             match self.choose(waiter.client, &waiter.avoided) {
                 Choice::Server(server) => served.push((waiter, server)),
                 Choice::Nobody => {
+                    // A waiter that is not put back is dropped, which fails its request.
                     if waiter.awaited.is_none() && waiter.avoided.is_empty() {
                         self.queue.insert(index, waiter);
                         index += 1;
@@ -216,6 +231,7 @@ impl State {
                     waiter.awaited = awaited;
                     self.queue.insert(index, waiter);
                     index += 1;
+                    // If a waiter that could use any server finds no room, the freed room is gone.
                     if freed.is_none() || !could_use_any {
                         continue;
                     }
@@ -231,6 +247,8 @@ impl State {
     }
 }
 
+/// Applies the plan's weight and health and the configured options to a backend, and ends its connections if an option
+/// asks for that.
 fn update_backend(backend: &mut Backend, upstream: &Upstream, settings: &Settings, now: Instant) {
     let options = &settings.options;
     let own_options = options.backends.get(&backend.address());

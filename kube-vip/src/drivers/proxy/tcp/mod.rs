@@ -15,6 +15,7 @@ use super::selector::Assignment;
 use super::settings::Settings;
 use super::socket;
 
+/// Connects a client to a backend, and relays bytes until the connection ends or the backend is revoked.
 pub(super) async fn serve(client: TcpStream, session: Session, settings: Arc<Settings>) {
     session.traffic().requests.fetch_add(1, Ordering::Relaxed);
     let mut record = Record::new(Arc::clone(&settings), session.client.address);

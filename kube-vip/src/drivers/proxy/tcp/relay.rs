@@ -72,6 +72,8 @@ impl Relay {
             }
 
             let expiry = self.idle_limit(timeouts).map(|limit| last_activity + limit);
+            // One timer serves both deadlines: first the start of keepalives, if that comes earlier, then the idle
+            // timeout.
             if let Some(time) =
                 keepalive_at.filter(|time| expiry.is_none_or(|expiry| *time < expiry))
             {
@@ -87,6 +89,8 @@ impl Relay {
         .await
     }
 
+    /// Copies in both directions. Ready once one side has failed, or both have closed; the result then names the first
+    /// to close.
     fn poll_copy(&mut self, context: &mut Context<'_>) -> Poll<End> {
         let Self { client, server, request, response, .. } = self;
 
@@ -157,6 +161,7 @@ struct Direction {
 }
 
 impl Direction {
+    /// Copies from `from` to `to` until this direction is closed. `opposite` is the other direction of the connection.
     fn poll(
         &mut self,
         context: &mut Context<'_>,
@@ -169,7 +174,7 @@ impl Direction {
             while !self.is_closed {
                 if !self.unsent.is_empty() {
                     let result = ready!(to.as_mut().poll_write(context, &self.unsent));
-                    match self.consumed(result, self.unsent.len()) {
+                    match self.note_write(result, self.unsent.len()) {
                         count if count < self.unsent.len() => self.unsent.advance(count),
                         _ => self.unsent = Bytes::new(),
                     }
@@ -180,12 +185,14 @@ impl Direction {
                 self.bytes += read.filled().len() as u64;
                 self.is_closed = read.filled().is_empty();
                 if !self.is_closed {
-                    let count = self.consumed(to.try_write(read.filled()), read.filled().len());
+                    let count = self.note_write(to.try_write(read.filled()), read.filled().len());
                     self.unsent = Bytes::copy_from_slice(&read.filled()[count..]);
                 } else if let Some(error) = opposite.error {
+                    // The end of the stream was really a reset, whose error a write in the other direction has
+                    // consumed.
                     return Poll::Ready(Err(error.into()));
                 } else if !opposite.is_closed {
-                    // Otherwise, closing the socket sends the FIN.
+                    // Pass the half-close on. Once both directions are closed, closing the socket sends the FIN.
                     let _ = to.as_mut().poll_shutdown(context);
                 }
             }
@@ -193,8 +200,9 @@ impl Direction {
         })
     }
 
-    /// A failed write ends only this direction. The other still delivers what that peer has sent.
-    fn consumed(&mut self, written: io::Result<usize>, length: usize) -> usize {
+    /// Returns how many of `length` bytes a write has disposed of; after a failure, all of them. A failed write ends
+    /// only this direction. The other still delivers what that peer has sent.
+    fn note_write(&mut self, written: io::Result<usize>, length: usize) -> usize {
         match written.map_err(|error| error.kind()) {
             Ok(count) => count,
             Err(io::ErrorKind::WouldBlock) => 0,

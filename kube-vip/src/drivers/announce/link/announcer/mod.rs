@@ -151,6 +151,7 @@ async fn run(shared: Arc<Shared>) {
 }
 
 impl State {
+    /// Drops removed announcements, makes new ones due at `now`, and adapts the cadence to their number.
     fn apply(&mut self, desired: &CowSet<Announcement>, interval: Duration, now: Instant) {
         let before = std::mem::replace(&mut self.desired, desired.clone());
         let Self { running, queue, send_errors, .. } = self;
@@ -170,6 +171,7 @@ impl State {
             running.insert(announcement.clone(), Running { schedule, due: now });
         }
 
+        // Inserting many keys in order leaves the nodes of a B-tree half empty.
         if desired.len() > before.len() + BATCH {
             pack(running);
         }
@@ -218,6 +220,7 @@ impl State {
         self.queue.first().map(|(due, _)| *due)
     }
 
+    /// Sends one round of an announcement's frames, and queues its next round or a retry.
     fn send(&mut self, announcement: Announcement, now: Instant) {
         let Self { wire, allowed, cadence, running, queue, sent, send_errors, .. } = self;
         let Some(entry) = running.get_mut(&announcement) else { return };
