@@ -26,6 +26,7 @@ impl ErrorEvents {
         Self { reason, action, due: BTreeMap::new() }
     }
 
+    /// Takes the current errors, and returns an event for each that has lasted for [`GRACE`] and has not had one.
     pub(super) fn due_events<'a>(
         &mut self,
         config: &Config,
@@ -41,7 +42,8 @@ impl ErrorEvents {
             let key = (name.clone(), error.clone());
 
             let mut due = old.get(&key).copied().unwrap_or(Some(now + GRACE));
-            if due.take_if(|due| *due <= now).is_some() {
+            if due.is_some_and(|due| due <= now) {
+                due = None;
                 warn!(service = %name, reason, "{error}");
                 let about = Subject::Service { name: name.clone(), uid: Arc::clone(&service.uid) };
                 let note = format!("node {}: {error}", config.local_peer.id);

@@ -38,6 +38,7 @@ pub(super) struct Datapaths {
 }
 
 impl Driver for Datapaths {
+    /// Updates the path of each changed frontend, and reports the Services that move to or from netfilter.
     fn switch(&mut self, transition: &Transition<'_>, _: &mut Outcome) {
         let frontends = &transition.to.dataplane.frontends;
         let mut before = std::mem::replace(&mut self.frontends, frontends.clone());
@@ -46,6 +47,7 @@ impl Driver for Datapaths {
         if policy != self.policy {
             self.policy = policy;
             self.choices.retain(|port, _| frontends.contains_key(port));
+            // A new policy concerns every frontend, so all of them count as changed.
             before = CowMap::new();
         }
 
@@ -88,7 +90,8 @@ impl Datapaths {
         }
     }
 
-    /// As with other events, one node speaks for a Service.
+    /// Sends the pending events of the Services that this node reports on. As with other events, one node speaks for a
+    /// Service.
     fn send_events(&mut self, transition: &Transition<'_>) {
         self.unsent.retain(|_, (_, since)| since.elapsed() < EVENT_WINDOW);
 
@@ -110,7 +113,8 @@ fn name(frontend: &Frontend) -> &str {
     service_name(frontend).unwrap_or(&frontend.name)
 }
 
-/// A port that is left to the proxy has an event of its own.
+/// The text for a move to or from netfilter; no choice means the fast path. A port that is left to the proxy has an
+/// event of its own.
 fn describe_change(old: Option<&Choice>, new: Option<&Choice>) -> Option<String> {
     let old_path = old.map_or(Path::Fast, |choice| choice.path);
     let new_path = new.map_or(Path::Fast, |choice| choice.path);
@@ -134,19 +138,19 @@ impl Feature for Datapaths {
         }))
     }
 
-    /// A Service has the path of its slowest port.
+    /// Adds the path of each Service to the status. A Service has the path of its slowest port.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
-        let mut returned = BTreeMap::new();
+        let mut returned_to_proxy = BTreeMap::new();
         for (port, node) in applied.verdicts.returned_to_proxy() {
             let reason = format!("for the clients to which {node} has no route");
-            returned.insert(
+            returned_to_proxy.insert(
                 port.key(),
                 Choice { is_partial: true, ..Choice::new(Path::Proxy, reason) },
             );
         }
 
         let mut choices: BTreeMap<String, Choice> = BTreeMap::new();
-        for (port, choice) in self.choices.iter().chain(&returned) {
+        for (port, choice) in self.choices.iter().chain(&returned_to_proxy) {
             let Some(frontend) = self.frontends.get(port) else { continue };
             let name = name(frontend).to_owned();
 

@@ -74,6 +74,7 @@ pub(super) fn render(out: &mut String, status: &Status, style: Style) {
     table.print(out, style);
 }
 
+/// One series for each Service with an address, labelled with its path.
 pub(super) fn samples(status: &Status) -> Vec<Sample> {
     let Choices(choices) = Choices::of(status);
     let kind = status.data_plane.as_ref().map(|data_plane| data_plane.kind);

@@ -30,6 +30,7 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Records `lease`, with its timers converted from this host's clock (`now`) to the wall clock.
     pub(super) fn new(
         client: &DhcpClient,
         iaid: u32,

@@ -60,7 +60,8 @@ impl Records {
 
     /// Whether renewals may be missing, because the API server is or has just been unreachable.
     pub(super) fn may_be_outdated(&mut self) -> bool {
-        if self.freshness.resources().get("leases").is_some_and(Option::is_some) {
+        let is_interrupted = self.freshness.resources().get("leases").is_some_and(Option::is_some);
+        if is_interrupted {
             self.stale_at = Some(Instant::now());
         }
         self.stale_at.is_some_and(|at| at.elapsed() < CATCH_UP)
@@ -98,13 +99,15 @@ impl Records {
         }
     }
 
-    /// Waits for the store to change, and reads it. Cancel safe.
+    /// Waits for the store to change, and reads it. Cancel safe. Returns `None` if there is no store, or its watch has
+    /// ended.
     pub(super) async fn changed(&mut self) -> Option<()> {
         let watch = self.watch.as_mut()?;
         watch.changed().await.ok()?;
         let Some(entries) = &*watch.borrow_and_update() else { return Some(()) };
 
         let all = self.all.insert(entries.as_ref().map(parse_records).unwrap_or_default());
+        // Drop the changes that the store has caught up with, and lay the others over what was read.
         self.pending.send_modify(|pending| {
             pending.retain(|key, change| replaces(change.as_ref(), all.get(key)));
             for (key, change) in pending {
@@ -134,6 +137,7 @@ fn replaces(change: Option<&Record>, stored: Option<&Record>) -> bool {
     }
 }
 
+/// Writes the pending changes to the store, and retries after a failure.
 async fn write(
     mut store: Store,
     mut pending: watch::Receiver<Changes>,
@@ -148,6 +152,7 @@ async fn write(
         let error = store.update(|entries| merge(entries, &changes)).await.err();
         let before = errors.send_replace(error.clone());
         if let Some(error) = &error {
+            // This makes the next iteration retry.
             pending.mark_changed();
             if before.as_ref() != Some(error) {
                 warn!(%error, "failed to share this node's DHCP leases with other nodes");
@@ -158,6 +163,7 @@ async fn write(
     }
 }
 
+/// Applies `changes` to the stored annotations, except over newer records, and drops the records that ended long ago.
 fn merge(entries: &mut BTreeMap<String, String>, changes: &Changes) {
     entries.retain(|_, text| {
         let ended = Record::parse(text).and_then(|record| record.ended());

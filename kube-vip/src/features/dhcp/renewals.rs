@@ -22,10 +22,12 @@ struct Schedule {
     next_turn: Duration,
     /// The earliest time for all clients to renew again.
     next_round: Duration,
+    /// Some clients fail while others do not.
     is_divided: bool,
 }
 
 impl Renewals {
+    /// Makes the clients whose turn it is renew early, on each link the one that has been quiet longest first.
     pub(super) fn advance(&mut self, sessions: &mut BTreeMap<String, Session>, now: Duration) {
         let mut links = BTreeMap::<_, Vec<_>>::new();
         for session in sessions.values_mut() {
@@ -38,11 +40,11 @@ impl Renewals {
         for (link, mut sessions) in links {
             let schedule = self.0.entry(link).or_insert_with(|| Schedule::new(now));
             let failing = sessions.iter().filter(|session| session.is_failing()).count();
-            let due = schedule.due(sessions.len(), failing, now);
+            let renewal_count = schedule.due(sessions.len(), failing, now);
 
             sessions.retain(|session| session.client.can_renew());
             sessions.sort_by_key(|session| session.sent_at);
-            for session in sessions.into_iter().take(due) {
+            for session in sessions.into_iter().take(renewal_count) {
                 session.client.renew_by(now);
             }
         }
@@ -54,7 +56,7 @@ impl Schedule {
         Self { next_turn: now + TURN, ..Self::default() }
     }
 
-    /// The number of clients to renew now.
+    /// The number of clients to renew now: all when some but not all have begun to fail, and otherwise one per turn.
     fn due(&mut self, clients: usize, failing: usize, now: Duration) -> usize {
         let was_divided = self.is_divided;
         self.is_divided = failing > 0 && failing < clients;

@@ -47,6 +47,7 @@ pub(super) struct Runner {
 }
 
 impl Runner {
+    /// Waits for the first inputs, then runs the clients forever, and publishes their state at a limited rate.
     pub(super) async fn run(
         mut inputs: watch::Receiver<Option<Inputs>>,
         store: Option<Store>,
@@ -107,7 +108,8 @@ impl Runner {
                 }
                 Some(()) = self.records.changed() => return self.assign(),
                 Some(Ok((length, interface))) = OptionFuture::from(frame) => {
-                    if self.receive(&buffer[..length], interface) {
+                    let has_changed = self.receive(&buffer[..length], interface);
+                    if has_changed {
                         return;
                     }
                 }
@@ -124,6 +126,7 @@ impl Runner {
         self.report_failures();
     }
 
+    /// Ends the sessions of clients that have left the configuration, deletes their records, and queues their releases.
     fn release_removed_clients(&mut self) {
         let clients = &self.inputs.config.network.dhcp;
         let removed = self.sessions.extract_if(.., |key, _| !clients.contains_key(key));
@@ -139,6 +142,7 @@ impl Runner {
         }
     }
 
+    /// Drops the sessions whose attachment or identity has changed, or whose record another node has overwritten.
     fn stop_outdated_sessions(&mut self) {
         let clients = &self.inputs.config.network.dhcp;
         let attachments = &self.inputs.plan.dhcp;
@@ -150,7 +154,7 @@ impl Runner {
         });
     }
 
-    /// Also gives the running sessions their new settings.
+    /// Starts a session for each attached client that has none. Also gives the running sessions their new settings.
     fn start_sessions(&mut self, may_be_outdated: bool) {
         for (key, client) in &self.inputs.config.network.dhcp {
             let Some(Ok(attachment)) = self.inputs.plan.dhcp.get(key) else { continue };
@@ -162,7 +166,7 @@ impl Runner {
         }
     }
 
-    /// Clients with the same MAC address and error share one report.
+    /// Reports each new reason why a client cannot run. Clients with the same MAC address and error share one report.
     fn report_failures(&mut self) {
         let clients = &self.inputs.config.network.dhcp;
         let attachments = &self.inputs.plan.dhcp;
@@ -203,6 +207,7 @@ impl Runner {
             }
 
             let client_due = session.client.due();
+            // A client that is due but may not send is left out, or the task would spin.
             if now < client_due || (window.admits(session) && may_send(&self.inputs, session)) {
                 due = due.min(client_due.max(self.next_message));
             }
@@ -218,7 +223,7 @@ impl Runner {
         due
     }
 
-    /// Returns false if nothing was due.
+    /// Sends one queued release, or else the packet of the most urgent client. Returns false if nothing was due.
     fn send_next(&mut self, now: Duration) -> bool {
         if let Some((interface, frame)) = self.releases.pop_front() {
             self.next_message = now + MESSAGE_INTERVAL;
@@ -262,7 +267,8 @@ impl Runner {
         }
     }
 
-    /// Returns whether a client may have changed state.
+    /// Passes a frame to the clients on `interface`, and answers an ARP or neighbour query for one of them. Returns
+    /// whether a client may have changed state.
     fn receive(&mut self, frame: &[u8], interface: u32) -> bool {
         let Some(frame) = socket::parse(frame) else { return false };
         let config = &self.inputs.config;
@@ -289,7 +295,8 @@ impl Runner {
         is_changed
     }
 
-    /// A running session overrides its record, so a step of the wall clock ends no lease on its owner.
+    /// The address of each recorded client; `None` until the records are known. A running session overrides its record,
+    /// so a step of the wall clock ends no lease on its owner.
     fn bindings(&mut self) -> Option<DhcpBindings> {
         let may_be_outdated = self.records.may_be_outdated();
 
@@ -334,7 +341,8 @@ impl Runner {
     }
 }
 
-/// The process may have been paused since the last plan, and a frame from a MAC address attracts its traffic.
+/// Whether a session may send: one on a VIP's macvlan only while this host owns the VIP. The process may have been
+/// paused since the last plan, and a frame from a MAC address attracts its traffic.
 fn may_send(inputs: &Inputs, session: &Session) -> bool {
     match &session.settings.address {
         Some(vip) if inputs.config.vips.macvlan(vip).is_some() => (inputs.owns)(vip),

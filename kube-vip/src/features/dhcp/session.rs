@@ -23,6 +23,7 @@ use crate::view::Mac;
 
 /// How long an address without a record stays in use if no server answers. Go kube-vip assumes the same lease time.
 const UNCONFIRMED: Duration = Duration::from_hours(1);
+const TTL: u8 = 64;
 
 pub(super) struct Session {
     pub(super) settings: Arc<DhcpClient>,
@@ -45,6 +46,7 @@ pub(super) struct Session {
 }
 
 impl Session {
+    /// Starts a client from its `record`, or else from the address that it already has, if any.
     pub(super) fn new(
         settings: &Arc<DhcpClient>,
         attachment: Attachment,
@@ -59,6 +61,8 @@ impl Session {
         };
 
         let iaid = record.map_or(settings.identity.iaid, |record| record.iaid);
+        // Without a record, the IAID of an IPv6 address is unknown. The candidates are ours, 0, and the last four bytes
+        // of each node's MAC address.
         let mut other_iaids = Vec::new();
         if record.is_none() && settings.address.is_some_and(|address| address.is_ipv6()) {
             other_iaids.extend([iaid, 0]);
@@ -125,11 +129,12 @@ impl Session {
             request.encode(&self.identity())?;
 
         let datagram = frames::udp(source, destination, &payload);
-        let packet = frames::ip(source.ip(), destination.ip(), frames::UDP, 64, &datagram);
+        let packet = frames::ip(source.ip(), destination.ip(), frames::UDP, TTL, &datagram);
         Some(frames::ethernet(self.attachment.mac, Mac(next_hop), source.is_ipv4(), &packet))
     }
 
-    /// Returns whether the client may have changed state.
+    /// Handles a frame: another host's claim to an address, or a reply to the current transaction. Returns whether the
+    /// client may have changed state.
     pub(super) fn receive(&mut self, frame: &Frame<'_>, config: &Config, now: Duration) -> bool {
         if let Some((address, mac)) = frame.claim
             && mac != self.attachment.mac
@@ -152,7 +157,9 @@ impl Session {
         true
     }
 
+    /// Passes a server's reply to the client, and declines an address that is in use in the cluster.
     fn handle_reply(&mut self, reply: Reply, config: &Config, now: Duration) {
+        // An offer of another address means that the inherited one is leased under another IAID, so try the next.
         if let Reply::Offer(offer) = &reply
             && Some(offer.address) != self.address()
             && self.client.is_selecting()
@@ -193,23 +200,25 @@ impl Session {
     pub(super) fn record(&mut self, is_missing: bool, now: Duration) -> Option<Record> {
         let lease = self.client.lease();
         let server = lease.and_then(|lease| lease.server.as_ref());
-        if lease == self.recorded.as_ref() && !(is_missing && server.is_some()) {
+        let must_restore = is_missing && server.is_some();
+        if lease == self.recorded.as_ref() && !must_restore {
             return None;
         }
 
-        let before = self.recorded.as_ref().map(|lease| lease.address);
+        let previous_address = self.recorded.as_ref().map(|lease| lease.address);
         self.recorded = lease.cloned();
         self.other_iaids.clear();
         self.serial = self.serial.saturating_add(1);
 
         let (Some(lease), Some(server)) = (lease.cloned(), server) else {
-            let ended = Lease::unconfirmed(before?, now);
+            // No server has confirmed a lease, so record that the previous one ends now.
+            let ended = Lease::unconfirmed(previous_address?, now);
             return Some(Record::new(&self.settings, self.iaid, &ended, self.serial, now));
         };
 
         self.error = None;
         self.reported.clear();
-        if before != Some(lease.address) {
+        if previous_address != Some(lease.address) {
             info!(address = %lease.address, %server, client = describe(&self.settings), "obtained a DHCP lease");
             self.join_groups();
         }
@@ -236,7 +245,8 @@ impl Session {
 
         let text = error.to_string();
         self.error = Some(error);
-        self.reported.insert(reason).then_some((reason, text))
+        let is_new = self.reported.insert(reason);
+        is_new.then_some((reason, text))
     }
 
     /// Joins solicited-node groups on the uplink, because the macvlan sends no MLD reports.

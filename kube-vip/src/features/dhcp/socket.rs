@@ -56,28 +56,39 @@ pub(crate) struct Frame<'a> {
     pub(super) query: Option<IpAddr>,
 }
 
-/// UDP checksums are not verified, because virtual links deliver them unfinished.
+/// Extracts what concerns DHCP clients from an Ethernet frame. UDP checksums are not verified, because virtual links
+/// deliver them unfinished.
 pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
     const NEIGHBOUR_SOLICITATION: u8 = 135;
     const ARP_REQUEST: [u8; 2] = [0, 1];
+    // Offsets in the frame.
+    const ETHERTYPE: usize = 12;
+    const IP_HEADER: usize = 14;
+    const IPV6_PAYLOAD: usize = IP_HEADER + 40;
+    const SOLICITED_TARGET: usize = IPV6_PAYLOAD + 8;
+    const ARP_SENDER: usize = 28;
+    const ARP_TARGET: usize = 38;
 
     let mut parsed = Frame { claim: frames::claim(frame), ..Frame::default() };
-    let ethertype = u16::from_be_bytes(bytes_at(frame, 12)?);
+    let ethertype = u16::from_be_bytes(bytes_at(frame, ETHERTYPE)?);
     // IPv6 has its next header here, and ARP its operation.
     let kind = bytes_at(frame, 20)?;
 
     match (i32::from(ethertype), kind) {
         (libc::ETH_P_IP, _) => {
-            let header_length = 4 * usize::from(frame[14] & 0xf);
-            parsed.reply = udp_reply(frame, 14 + header_length, false);
+            let header_length = 4 * usize::from(frame[IP_HEADER] & 0xf);
+            parsed.reply = udp_reply(frame, IP_HEADER + header_length, false);
         }
-        (libc::ETH_P_IPV6, [frames::UDP, _]) => parsed.reply = udp_reply(frame, 54, true),
-        (libc::ETH_P_IPV6, _) if bytes_at(frame, 54) == Some([NEIGHBOUR_SOLICITATION]) => {
-            parsed.query = Some(bytes_at::<16>(frame, 62)?.into());
+        (libc::ETH_P_IPV6, [frames::UDP, _]) => parsed.reply = udp_reply(frame, IPV6_PAYLOAD, true),
+        (libc::ETH_P_IPV6, _)
+            if bytes_at(frame, IPV6_PAYLOAD) == Some([NEIGHBOUR_SOLICITATION]) =>
+        {
+            parsed.query = Some(bytes_at::<16>(frame, SOLICITED_TARGET)?.into());
         }
         (libc::ETH_P_ARP, ARP_REQUEST) => {
-            let sender = bytes_at::<4>(frame, 28);
-            let target = bytes_at::<4>(frame, 38);
+            let sender = bytes_at::<4>(frame, ARP_SENDER);
+            let target = bytes_at::<4>(frame, ARP_TARGET);
+            // A request for the sender's own address is an announcement, not a query.
             if sender != target {
                 parsed.query = Some(target?.into());
             }

@@ -49,6 +49,7 @@ struct Claimer {
     settles_at: Option<Instant>,
 }
 
+/// Publishes all nodes' claims to `ports`, and adapts this node's claim to each request. Returns when a channel closes.
 /// Sends no request to the API server before the first `requests`.
 pub(super) async fn run(
     mut store: Store,
@@ -76,16 +77,17 @@ pub(super) async fn run(
 
         let mut idle = BTreeMap::new();
         if scan_at <= Instant::now() {
-            idle = claimer.idle(&installed).await;
+            idle = claimer.find_idle_blocks(&installed).await;
             scan_at = Instant::now() + SCAN_INTERVAL;
         }
 
         if let Some(demand) = &demand {
-            let mut changed = entries.clone();
-            claimer.change(&mut changed, demand, &idle);
-            if changed != entries
+            // Try the change on a copy first, so that the store is written only if something differs.
+            let mut proposed = entries.clone();
+            claimer.update_claims(&mut proposed, demand, &idle);
+            if proposed != entries
                 && let Err(cause) =
-                    store.update(|latest| claimer.change(latest, demand, &idle)).await
+                    store.update(|latest| claimer.update_claims(latest, demand, &idle)).await
             {
                 error = Some(format!("cannot claim source ports: {cause}"));
                 // The Nodes may be stale too, so an outage must not count towards removing a claim.
@@ -110,7 +112,8 @@ fn merge_blocks(all: &mut BTreeMap<IpAddr, Blocks>, more: BTreeMap<IpAddr, Block
 }
 
 impl Claimer {
-    /// Returns the claims by node. Two instances on one node have a record each.
+    /// Returns the claims by node. Two instances on one node have a record each. Also notes the nodes that `demand`
+    /// does not know, and keeps the records for [`Self::restore`].
     fn read(&mut self, entries: &Entries, demand: Option<&Demand>) -> BTreeMap<String, PortClaim> {
         let mut entries = entries.clone();
         self.restore(&mut entries);
@@ -150,6 +153,7 @@ impl Claimer {
 
         for (vip, used) in installed {
             let Some(active) = own.active.get_mut(vip) else { continue };
+            // Without an installed block there is nothing to fall back on; without a new one, nothing to postpone.
             if active.is_disjoint(used) || active.is_subset(used) {
                 continue;
             }
@@ -163,6 +167,7 @@ impl Claimer {
         self.settles_at.filter(|until| now < *until)
     }
 
+    /// If this node's record is missing, adds the last known records back. Those in `entries` take precedence.
     fn restore(&self, entries: &mut Entries) {
         if !entries.contains_key(&self.key) {
             let newer = std::mem::replace(entries, self.last.clone());
@@ -170,7 +175,11 @@ impl Claimer {
         }
     }
 
-    async fn idle(&self, installed: &BTreeMap<IpAddr, Blocks>) -> BTreeMap<IpAddr, Blocks> {
+    /// This node's draining blocks that neither the NAT rules nor a connection use.
+    async fn find_idle_blocks(
+        &self,
+        installed: &BTreeMap<IpAddr, Blocks>,
+    ) -> BTreeMap<IpAddr, Blocks> {
         let own = self.last.get(&self.key).and_then(|text| record::parse(text));
         let mut draining = own.map(|(_, claim)| claim.draining).unwrap_or_default();
         draining
@@ -187,7 +196,13 @@ impl Claimer {
         scan.await.unwrap_or_default()
     }
 
-    fn change(&self, entries: &mut Entries, demand: &Demand, idle: &BTreeMap<IpAddr, Blocks>) {
+    /// Replaces this node's record with a new allocation, and removes the records of nodes that have long been unknown.
+    fn update_claims(
+        &self,
+        entries: &mut Entries,
+        demand: &Demand,
+        idle: &BTreeMap<IpAddr, Blocks>,
+    ) {
         self.restore(entries);
         let own = entries.remove(&self.key).and_then(|text| record::parse(&text));
         let (_, own) = own.unwrap_or_default();

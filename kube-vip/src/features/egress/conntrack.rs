@@ -38,7 +38,7 @@ pub(super) fn flush((old, old_policy): (Nat, Policy), new: &Nat, policy: &Policy
     });
 }
 
-/// Its Pod has lost the VIP. A later Pod with that address could otherwise continue the flow.
+/// Whether the connection's Pod has lost the VIP. A later Pod with that address could otherwise continue the flow.
 fn is_revoked(connection: &Connection, old: &Nat, new: &Nat) -> bool {
     let [source, .., translated] = connection.addresses;
     let [old_user, new_user] = [old, new].map(|nat| {
@@ -49,7 +49,8 @@ fn is_revoked(connection: &Connection, old: &Nat, new: &Nat) -> bool {
     old_user.is_some() && old_user != new_user
 }
 
-/// Its Pod has gained or lost the right to keep its source port.
+/// Whether the Pod of a UDP flow has gained or lost the right to keep its source port. `policies` are the old and the
+/// new one.
 fn has_wrong_port(connection: &Connection, nat: &Nat, policies: [&Policy; 2]) -> bool {
     let Connection { addresses: [source, .., translated], protocol, client_port, .. } = *connection;
     let Some(pod) = nat.pods.get(&source) else { return false };
@@ -65,7 +66,7 @@ fn has_wrong_port(connection: &Connection, nat: &Nat, policies: [&Policy; 2]) ->
     })
 }
 
-/// It began before its rule, and can still change its source address.
+/// Whether the connection began before the rule that selects it, and can still change its source address.
 fn is_early(connection: &Connection, nat: &Nat) -> bool {
     let Connection { addresses: [source, .., translated], protocol, server, is_replied, .. } =
         *connection;

@@ -23,6 +23,8 @@ use crate::sources::links::Links;
 use crate::status::{Code, Condition, Status, Style};
 use crate::view::{EgressPods, EgressPorts, View};
 
+const PORTS_PER_BLOCK: usize = 256;
+
 pub(crate) struct EgressFeature {
     driver: Egress,
     events: ErrorEvents,
@@ -65,7 +67,8 @@ fn dropped_traffic(config: &Config, name: &Name, egress: &EgressService) -> Opti
 }
 
 impl Feature for EgressFeature {
-    /// Without Services, the driver only removes an earlier agent's rules.
+    /// Starts to claim ports and to follow the local Pods. Without Services, the driver only removes an earlier agent's
+    /// rules.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let mut egress = Self {
             driver: Egress::new(&startup.config.instance),
@@ -137,7 +140,11 @@ impl Feature for EgressFeature {
                     service: name.to_string(),
                     address: *vip,
                     pods: pods.map(|(address, _)| *address).collect(),
-                    ports: plan.nat.blocks.get(vip).map_or(0, |blocks| blocks.len() * 256),
+                    ports: plan
+                        .nat
+                        .blocks
+                        .get(vip)
+                        .map_or(0, |blocks| blocks.len() * PORTS_PER_BLOCK),
                     error: error.clone(),
                 });
             }

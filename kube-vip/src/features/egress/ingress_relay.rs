@@ -14,7 +14,10 @@ use kube_vip_kubernetes::services::Families;
 use super::relay::{
     IS_SYN, MAX_COPIES, WITH_PORTS, by_block, by_port, by_quoted_port, icmp, is_portless, only_once,
 };
-use super::table::{ENTRY, Writer, chain_name, equals, header, octets, port_within, transport};
+use super::table::{
+    DESTINATION_PORT, ECHO_ID, ENTRY, Writer, chain_name, equals, header, octets, port_within,
+    transport,
+};
 use crate::config::Protocol;
 use crate::linux::netfilter::Comparison::{AtLeast, Different};
 use crate::linux::netfilter::Expression::{
@@ -31,6 +34,8 @@ const MIN_LENGTH: [u8; 2] = 1000_u16.to_be_bytes();
 
 const PROTOCOL: Expression<'_> = Load(Meta::Transport, One);
 
+/// Writes the rules for both IP families. A family without `dup` has all its replies relayed here; IPv4 with it, only
+/// the large ones.
 pub(super) fn write(
     out: &mut Writer<'_>,
     relays: &BTreeMap<IpAddr, Relay>,
@@ -52,14 +57,14 @@ pub(super) fn write(
         }
 
         out.v4 = v4;
-        let family = select_packets(out, relays_all);
+        let family_chain = select_packets(out, relays_all);
         for (vip, relay) in relays {
             if vip.is_ipv4() == v4
                 && !relay.nodes.is_empty()
                 && let Some(fixed) = policy.ports.get(vip)
             {
                 let chain = &chain_name("vip", *vip);
-                out.add(family, &[out.destination(), equals(&octets(*vip)), Do(Goto(chain))]);
+                out.add(family_chain, &[out.destination(), equals(&octets(*vip)), Do(Goto(chain))]);
                 copy_portless(out, *vip, relay, policy);
                 classify(out, *vip, relay, fixed, relays_all);
             }
@@ -67,7 +72,8 @@ pub(super) fn write(
     }
 }
 
-/// Returns the chain that gets the packets of the writer's family.
+/// Adds the entry rule for the writer's family, and returns the chain that it leads to. Unless `relays_all`, it selects
+/// only large IPv4 packets that are no fragments and lack the DF bit.
 fn select_packets(out: &mut Writer<'_>, relays_all: bool) -> &'static str {
     let (chain, ethertype) =
         if out.v4 { ("ipv4", libc::ETH_P_IP) } else { ("ipv6", libc::ETH_P_IPV6) };
@@ -75,6 +81,7 @@ fn select_packets(out: &mut Writer<'_>, relays_all: bool) -> &'static str {
 
     let mut rule = vec![Load(Meta::Protocol, One), equals(&ethertype)];
     if !relays_all {
+        // The IPv4 header has its total length at offset 2, and its flags and fragment offset at 6.
         let is_whole = [header(6, 2), equals(&[0; 2])];
         let is_large = [header(2, 2), Compare(One, AtLeast, &MIN_LENGTH)];
         rule.extend([is_whole, is_large].concat());
@@ -84,6 +91,8 @@ fn select_packets(out: &mut Writer<'_>, relays_all: bool) -> &'static str {
     chain
 }
 
+/// Writes the chains that forward a VIP's packets to the node that owns their port or echo ID. With `relays_all`, they
+/// cover every protocol with ports and ICMP errors too; otherwise only UDP and echo replies.
 fn classify(
     out: &mut Writer<'_>,
     vip: IpAddr,
@@ -102,14 +111,14 @@ fn classify(
     }
     for (first, last) in &fixed.kept {
         let own = [first.to_be_bytes(), last.to_be_bytes()];
-        out.join(ports, &[&port_within(2, &own), &[Do(Accept)]]);
+        out.join(ports, &[&port_within(DESTINATION_PORT, &own), &[Do(Accept)]]);
     }
     by_port(out, ports, relay, fixed);
 
     let icmp = icmp(out);
     out.add(chain, &[PROTOCOL, Compare(One, Different, &[icmp.protocol]), Do(Accept)]);
     out.add(chain, &[transport(0, 1), equals(&[icmp.echo_reply]), Do(Goto(echo))]);
-    by_block(out, echo, 4, relay);
+    by_block(out, echo, ECHO_ID, relay);
 
     if relays_all {
         for kind in icmp.errors {

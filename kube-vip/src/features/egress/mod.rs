@@ -102,6 +102,8 @@ impl Egress {
         self.apply_with(plan, &Policy::default(), None, is_audit);
     }
 
+    /// Like [`Self::apply`], with the rules of `policy` and `strict`. It then tells the claims task which ports are
+    /// demanded and in use.
     fn apply_with(
         &mut self,
         plan: &EgressPlan,
@@ -129,6 +131,7 @@ impl Egress {
         }
     }
 
+    /// Rewrites the strict, NAT and relay tables that are outdated or have been deleted.
     fn write(
         &mut self,
         plan: &EgressPlan,
@@ -167,6 +170,8 @@ impl Egress {
         Ok(())
     }
 
+    /// Writes the relay rules, in the IP tables and in the netdev table. A failure of the latter is an error only if
+    /// the kernel has no `dup` for IPv4.
     fn write_relays(
         &mut self,
         filter: &Filter,
@@ -201,7 +206,8 @@ impl Egress {
         self.relay_tables.remove(filter)?;
         write_ingress(filter, &self.relay_tables.name, &BTreeSet::new(), |_| ())?;
 
-        if self.nat.as_ref().is_none_or(|(_, policy)| !policy.marks.is_empty()) {
+        let may_use_tunnels = self.nat.as_ref().is_none_or(|(_, policy)| !policy.marks.is_empty());
+        if may_use_tunnels {
             self.nat_tables.remove(filter)?;
         }
         self.nat_tables.lifetime = Some(RESTART_TIME);

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use super::selection::{match_other_mac, select, skip_cluster};
 use super::table::{
-    ENTRY, IS_UDP, Writer, chain_name, consecutive_ranges, equals, octets, port_within,
+    ENTRY, IS_UDP, SOURCE_PORT, Writer, chain_name, consecutive_ranges, equals, octets, port_within,
 };
 use crate::linux::netfilter::Expression::{
     Compare, Count, Do, Hash, Put, Segment, SetConnectionMark, SetHeader, SetMark, SourceNat, Track,
@@ -31,6 +31,7 @@ const REWRITTEN: [u8; 4] = 0x6c_u32.to_ne_bytes();
 
 const IS_OUTBOUND: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, One), equals(&[0])];
 
+/// Writes the NAT rules of the writer's family: a chain for each VIP, and for each Pod one that leads to its Services.
 pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     let v4 = out.v4;
     for (vip, blocks) in nat.blocks.iter().filter(|(vip, _)| vip.is_ipv4() == v4) {
@@ -41,6 +42,7 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     }
 
     for (address, pod) in nat.pods.iter().filter(|(address, _)| address.is_ipv4() == v4) {
+        // The entry rule is added with the first Pod, so that a table without any gets none.
         if out.declare(ENTRY) {
             out.join(ENTRY, &[&UNLESS_EXPIRED, &[Do(Verdict::Goto(PODS))]]);
         }
@@ -71,7 +73,8 @@ fn declare_service(out: &mut Writer<'_>, nat: &Nat, rule: &Rule) -> String {
     chain
 }
 
-/// The main table has only the VIP's network, and may route that to another VIP's tunnel.
+/// Marks a Pod's selected packets, so that they are routed into the tunnel of the rule's VIP. The main table has only
+/// the VIP's network, and may route that to another VIP's tunnel.
 fn route(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, mark: u8) {
     let tunnel = &chain_name("tunnel", rule.vip);
     if out.declare(tunnel) {
@@ -91,7 +94,7 @@ fn route(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, mark: u8) {
     out.join(ROUTING, &[&is_from_pod, &IS_OUTBOUND, &[Do(Verdict::Jump(service))]]);
 }
 
-/// NAT keeps a port that is in its range and free.
+/// Writes the rules for UDP flows that keep their source port. NAT keeps a port that is in its range and free.
 fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
     let chain = &chain_name("vip", vip);
     let address = &octets(vip);
@@ -101,7 +104,8 @@ fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
         let (ListedPort::Balanced(pod) | ListedPort::Tracked(pod)) = *kind else { continue };
         let pod = &octets(pod);
         let port = &[port.to_be_bytes(); 2];
-        let matches = &[&[out.source(), equals(pod)][..], &IS_UDP, &port_within(0, port)].concat();
+        let matches =
+            &[&[out.source(), equals(pod)][..], &IS_UDP, &port_within(SOURCE_PORT, port)].concat();
 
         if matches!(kind, ListedPort::Tracked(_)) {
             out.join(chain, &[matches, &source_nat(v4, address, port)]);
@@ -115,7 +119,10 @@ fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
 
     for (first, last) in &ports.kept {
         let range = &[first.to_be_bytes(), last.to_be_bytes()];
-        out.join(chain, &[&IS_UDP, &port_within(0, range), &source_nat(v4, address, range)]);
+        out.join(
+            chain,
+            &[&IS_UDP, &port_within(SOURCE_PORT, range), &source_nat(v4, address, range)],
+        );
     }
 }
 
@@ -139,8 +146,9 @@ fn source_nat<'a>(
     [Count, Put(One, address), Put(Word(4), first), Put(Word(8), last), nat]
 }
 
-/// NAT takes one port range, so a hash spreads connections over the runs of blocks. It covers only the source, which
-/// keeps the mapping independent of the destination (RFC 4787 §4.1).
+/// Writes the source NAT to `vip` and the ports of `blocks`; without blocks, it drops the packets. NAT takes one port
+/// range, so a hash spreads connections over the runs of blocks. It covers only the source, which keeps the mapping
+/// independent of the destination (RFC 4787 §4.1).
 fn translate(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
     let chain = &chain_name("vip", vip);
     if blocks.is_empty() {
@@ -153,7 +161,7 @@ fn translate(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
     let slots = blocks.len() as u32;
     let hash = [
         out.source(),
-        Segment { offset: 0, length: 2, to: Word(length / 4) },
+        Segment { offset: SOURCE_PORT, length: 2, to: Word(length / 4) },
         Hash { from: One, length: length + 4, seed: 1, slots },
     ];
 
@@ -162,6 +170,7 @@ fn translate(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
         covered += u32::from(last - first) + 1;
         // The kernel compares bytes, which orders numbers below 256 correctly in either byte order.
         let limit = covered.to_ne_bytes();
+        // A block is the high byte of its ports.
         let ports = [[first, 0], [last, u8::MAX]];
         let nat = source_nat(out.v4, &address, &ports);
 

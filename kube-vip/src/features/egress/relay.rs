@@ -10,8 +10,8 @@ use kube_vip_common::egress::{RELAYED_PRIORITY, is_usable};
 use kube_vip_common::mark::DELIVERED_TTL;
 
 use super::table::{
-    ENTRY, IS_UDP, Writer, chain_name, consecutive_ranges, equals, header, octets, port_within,
-    transport,
+    DESTINATION_PORT, ECHO_ID, ENTRY, IS_UDP, Writer, chain_name, consecutive_ranges, equals,
+    header, octets, port_within, transport,
 };
 use crate::config::Protocol;
 use crate::linux::netfilter::Comparison::{AtLeast, AtMost, Different};
@@ -70,6 +70,7 @@ pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, poli
     }
 }
 
+/// Writes the first rules, which accept known connections, new incoming TCP connections and loopback traffic.
 fn accept_local_traffic(out: &mut Writer<'_>) {
     // Pods on other nodes may use the same peer and protocol as a local one.
     out.join(ENTRY, &[&is_portless(out), &[Do(Jump(PORTLESS))]]);
@@ -87,6 +88,8 @@ pub(super) fn icmp(out: &Writer<'_>) -> Icmp {
     if out.v4 { ICMP4 } else { ICMP6 }
 }
 
+/// Writes a VIP's chains, which sort packets by protocol and relay each to the node that owns its port or echo ID.
+/// Packets with neither are copied to all nodes.
 fn classify(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts) {
     let [chain, ports, echo, errors, others] =
         &["vip", "ports", "echo", "errors", "others"].map(|kind| chain_name(kind, vip));
@@ -105,10 +108,10 @@ fn classify(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts
 
     by_port(out, ports, relay, fixed);
     to_node(out, ports, &is_udp_to_fixed_port(), None);
-    drop_usable(out, ports, 2);
+    drop_usable(out, ports, DESTINATION_PORT);
 
-    by_block(out, echo, 4, relay);
-    drop_usable(out, echo, 4);
+    by_block(out, echo, ECHO_ID, relay);
+    drop_usable(out, echo, ECHO_ID);
 
     by_quoted_port(out, errors, &icmp, relay, fixed);
     out.add(errors, &[Do(Goto(others))]);
@@ -117,26 +120,28 @@ fn classify(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts
 }
 
 fn is_udp_to_fixed_port() -> Vec<Expression<'static>> {
-    [&IS_UDP[..], &port_within(2, &FIXED_PORTS)].concat()
+    [&IS_UDP[..], &port_within(DESTINATION_PORT, &FIXED_PORTS)].concat()
 }
 
+/// Relays packets by their destination port: first the open ports, then the nodes' blocks, then the fixed UDP ports.
 pub(super) fn by_port(out: &mut Writer<'_>, chain: &str, relay: &Relay, fixed: &FixedPorts) {
     for port in &relay.open_ports {
         let number = port.to_be_bytes();
-        let matches = [transport(2, 2), equals(&number)];
+        let matches = [transport(DESTINATION_PORT, 2), equals(&number)];
         if let Some(ListedPort::Relayed(node)) = fixed.listed.get(port) {
             to_node(out, chain, &[IS_UDP, matches].concat(), Some(*node));
         }
         out.join(chain, &[&matches, &[Do(Accept)]]);
     }
 
-    by_block(out, chain, 2, relay);
+    by_block(out, chain, DESTINATION_PORT, relay);
     if fixed.holder.is_some() {
         to_node(out, chain, &is_udp_to_fixed_port(), fixed.holder);
     }
 }
 
-/// An error quotes the packet's headers from its eighth byte (RFC 792, RFC 4443 §3).
+/// Relays an ICMP error by the source port or echo ID of the packet that it quotes. An error quotes the packet's
+/// headers from its eighth byte (RFC 792, RFC 4443 §3).
 pub(super) fn by_quoted_port(
     out: &mut Writer<'_>,
     chain: &str,
@@ -144,18 +149,22 @@ pub(super) fn by_quoted_port(
     relay: &Relay,
     fixed: &FixedPorts,
 ) {
-    let has_no_options = [transport(8, 1), equals(&[0x45])];
-    let is_fragment = [transport(8 + 6, 1), equals(&[44])];
+    const QUOTE: u32 = 8;
+    const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
+    const FRAGMENT_HEADER: u8 = 44;
+
+    let has_no_options = [transport(QUOTE, 1), equals(&[IPV4_WITHOUT_OPTIONS])];
+    let is_fragment = [transport(QUOTE + 6, 1), equals(&[FRAGMENT_HEADER])];
     // The condition of each layout, with the offsets of the protocol number and the transport header.
     let layouts: &[(&[Expression<'_>], u32, u32)] = if out.v4 {
-        &[(&has_no_options, 8 + 9, 8 + 20)]
+        &[(&has_no_options, QUOTE + 9, QUOTE + 20)]
     } else {
-        &[(&[], 8 + 6, 8 + 40), (&is_fragment, 8 + 40, 8 + 48)]
+        &[(&[], QUOTE + 6, QUOTE + 40), (&is_fragment, QUOTE + 40, QUOTE + 48)]
     };
 
     for &(condition, protocol, start) in layouts {
         let source_ports = WITH_PORTS.map(|number| (number, start));
-        let echo_id = (icmp.protocol, start + 4);
+        let echo_id = (icmp.protocol, start + ECHO_ID);
 
         for (number, offset) in source_ports.into_iter().chain([echo_id]) {
             let target = &format!("{chain}-{offset}");
@@ -172,7 +181,7 @@ pub(super) fn by_quoted_port(
     }
 }
 
-/// `offset` is that of the port in the transport header.
+/// Relays packets to the node whose block has their port. `offset` is that of the port in the transport header.
 pub(super) fn by_block(out: &mut Writer<'_>, chain: &str, offset: u32, relay: &Relay) {
     for (node, blocks) in &relay.nodes {
         for (first, last) in consecutive_ranges(blocks) {
@@ -208,7 +217,8 @@ fn to_node(out: &mut Writer<'_>, chain: &str, matches: &[Expression<'_>], node: 
     out.join(chain, &[matches, &[Count, Do(Goto(target))]]);
 }
 
-/// Only conntrack knows whose packet this is.
+/// Copies packets without a port to the VIP's nodes, at most [`MAX_COPIES`], and drops the original. Only conntrack
+/// knows whose packet this is.
 fn to_all(out: &mut Writer<'_>, chain: &str, vip: IpAddr, relay: &Relay) {
     if !relay.nodes.is_empty() {
         let target = &format!("{chain}-copies");

@@ -2,7 +2,7 @@
 
 use ipnet::IpNet;
 
-use super::table::{Writer, equals, octets, transport};
+use super::table::{DESTINATION_PORT, Writer, equals, octets, transport};
 use crate::config::EgressService;
 use crate::linux::netfilter::Expression::{Compare, Count, Do, Load, Mask, SourceMac, Track};
 use crate::linux::netfilter::Register::One;
@@ -35,6 +35,7 @@ pub(super) fn match_other_mac(
 
 /// Sends the selected connections to the chain `target`, and returns for the others.
 pub(super) fn select(out: &mut Writer<'_>, chain: &str, service: &EgressService, target: &str) {
+    // The API server is exempt. It is matched by the destination before the service proxy's NAT.
     if let Some(server) = service.api_server.filter(|address| address.is_ipv4() == out.v4) {
         let original = if out.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
         out.add(chain, &[Track(original, One), equals(&octets(server)), Do(Verdict::Return)]);
@@ -51,8 +52,12 @@ pub(super) fn select(out: &mut Writer<'_>, chain: &str, service: &EgressService,
     for (protocol, port) in &service.ports {
         let protocol = [*protocol as u8];
         let port = port.to_be_bytes();
-        let matches =
-            [Load(Meta::Transport, One), equals(&protocol), transport(2, 2), equals(&port)];
+        let matches = [
+            Load(Meta::Transport, One),
+            equals(&protocol),
+            transport(DESTINATION_PORT, 2),
+            equals(&port),
+        ];
         out.join(ports, &[&matches, &[Do(Verdict::Goto(target))]]);
     }
 }

@@ -15,6 +15,8 @@ const UNKNOWN: &str = "unknown";
 const HELD: &str = "held";
 const DROPPED: &str = "dropped";
 
+/// Writes the rules that drop the untranslated connections of strict Services' Pods, and those of unknown Pods in the
+/// held networks.
 pub(super) fn write(out: &mut Writer<'_>, strict: &Strict) {
     let v4 = out.v4;
     let pods: Vec<_> = strict.pods.iter().filter(|(address, _)| address.is_ipv4() == v4).collect();

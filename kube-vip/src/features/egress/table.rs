@@ -13,6 +13,11 @@ use crate::view::Blocks;
 /// The base chain.
 pub(super) const ENTRY: &str = "entry";
 
+/// Offsets in the transport header.
+pub(super) const SOURCE_PORT: u32 = 0;
+pub(super) const DESTINATION_PORT: u32 = 2;
+pub(super) const ECHO_ID: u32 = 4;
+
 pub(super) struct Tables {
     pub(super) name: String,
     hook: Hook<'static>,
@@ -76,16 +81,16 @@ impl Tables {
         filter: &Filter,
         rules: impl Fn(&mut Writer<'_>),
     ) -> Result<(), NetfilterError> {
-        for (table, known) in ip_tables(&self.name).into_iter().zip(&mut self.chains) {
+        for (table, written_chains) in ip_tables(&self.name).into_iter().zip(&mut self.chains) {
             let exists = filter.has(table)?;
-            let mut old = known.take().unwrap_or_default();
+            let mut old_chains = written_chains.take().unwrap_or_default();
             if !exists {
-                old.clear();
+                old_chains.clear();
             }
 
             // The base chain stays where possible, since a packet can miss both an old and a new one.
             let mut batch = Batch::new();
-            if old.is_empty() {
+            if old_chains.is_empty() {
                 if exists {
                     batch.delete_table(table);
                 }
@@ -94,7 +99,7 @@ impl Tables {
                 expiry::add_set(&mut batch, table);
             }
             expiry::refresh(&mut batch, table, self.lifetime);
-            for chain in &old {
+            for chain in &old_chains {
                 batch.empty_chain(table, chain);
             }
 
@@ -103,12 +108,13 @@ impl Tables {
             rules(&mut writer);
             let Writer { mut batch, chains, .. } = writer;
 
+            // Without rules, the prepared batch is discarded, and only an existing table is deleted.
             if !chains.is_empty() {
-                for chain in old.difference(&chains) {
+                for chain in old_chains.difference(&chains) {
                     batch.delete_chain(table, chain);
                 }
                 filter.change(batch)?;
-                *known = Some(chains);
+                *written_chains = Some(chains);
             } else if exists {
                 let mut batch = Batch::new();
                 batch.delete_table(table);

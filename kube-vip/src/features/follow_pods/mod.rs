@@ -73,12 +73,14 @@ struct Requester {
 }
 
 impl Requester {
+    /// Requests a Lease for each stranded Service, with backoff while any remains.
     async fn run(mut self, mut updates: watch::Receiver<Stranded>) {
         let mut delay = MIN_RETRY;
         loop {
             let stranded = updates.borrow_and_update().clone();
             self.reported.retain(|name| stranded.contains_key(name));
             for (name, uid) in &stranded {
+                // A refused request is repeated only at the slowest rate.
                 if delay == MAX_RETRY || !self.reported.contains(name) {
                     self.request(name, uid).await;
                 }
@@ -91,6 +93,7 @@ impl Requester {
         }
     }
 
+    /// Asks for a Service to get its own Lease, and sends an event for a success or for the first refusal.
     async fn request(&mut self, name: &Name, uid: &Arc<str>) {
         const CAUSE: &str = "with policy Local, only an owner with a Pod can serve it here";
 
@@ -108,7 +111,8 @@ impl Requester {
                 return info!(service = %name, "{error}; retrying");
             }
             Err(error) => {
-                if !self.reported.insert(name.clone()) {
+                let is_first_refusal = self.reported.insert(name.clone());
+                if !is_first_refusal {
                     return;
                 }
                 event.warning = true;

@@ -47,7 +47,9 @@ impl MirrorFilters {
 
     /// Installs the `wanted` mirror, and removes any other from the `uplinks`. An audit restores deleted filters.
     pub async fn apply(&mut self, wanted: Option<Mirror>, uplinks: BTreeSet<u32>, is_audit: bool) {
-        if self.installed == wanted && self.checked == uplinks && !(is_audit && self.is_lost()) {
+        let is_outdated =
+            self.installed != wanted || self.checked != uplinks || (is_audit && self.is_lost());
+        if !is_outdated {
             return;
         }
 
@@ -103,6 +105,7 @@ impl MirrorFilters {
         self.error.as_ref()
     }
 
+    /// Adds a filter for each direction of `source`, and the qdisc if there is none.
     async fn add(&self, Mirror { source, target }: Mirror) -> Result<()> {
         let requests = Requests::open()?;
         let is_qdisc_ours = add_clsact(&requests, source).await?;
@@ -145,7 +148,7 @@ impl MirrorFilters {
     }
 }
 
-/// Returns false if the interface has one already.
+/// Adds a clsact qdisc. Returns false if the interface has one already.
 async fn add_clsact(requests: &Requests, index: u32) -> Result<bool> {
     let mut qdisc = TcMessage::with_index(index.cast_signed());
     qdisc.header.parent = TcHandle::CLSACT;

@@ -77,6 +77,7 @@ impl Sublinks {
         link.found == Some((*index, true)) && *kind == link.kind
     }
 
+    /// Creates the link unless the plan has found it, and configures it.
     async fn set_up(&mut self, name: &str, link: &Sublink) -> anyhow::Result<()> {
         let requests = Requests::open()?;
         let index = match link.found {
@@ -93,8 +94,8 @@ impl Sublinks {
         Ok(())
     }
 
-    /// The kernel silently deletes a link's routes with its last IPv4 address (`net/ipv4/fib_frontend.c`,
-    /// `fib_inetaddr_event`), and thus whenever this host gives up a VLAN's VIPs.
+    /// Adds the missing routes of the VLAN links. The kernel silently deletes a link's routes with its last IPv4
+    /// address (`net/ipv4/fib_frontend.c`, `fib_inetaddr_event`), and thus whenever this host gives up a VLAN's VIPs.
     async fn restore_routes(&mut self) {
         let mut failed = Vec::new();
         for (name, (index, kind)) in &self.configured {

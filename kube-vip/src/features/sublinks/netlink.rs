@@ -24,6 +24,8 @@ use crate::plan::{Sublink, SublinkKind};
 /// `IPV4_DEVCONF_*` in include/uapi/linux/ip.h.
 const RP_FILTER: u16 = 8;
 const ARP_IGNORE: u16 = 19;
+/// The value of `arp_ignore` with which an interface answers only for its own addresses.
+const OWN_ADDRESSES_ONLY: u32 = 1;
 
 /// The base metric, to which the VLAN ID is added. It is high, so that an administrator's route for the subnet wins.
 const ROUTE_METRIC: u32 = 1 << 20;
@@ -74,7 +76,8 @@ pub(super) async fn configure(
     index: u32,
     kind: &SublinkKind,
 ) -> anyhow::Result<()> {
-    // Replies leave by another interface, which strict filtering forbids. The larger of the two values counts.
+    // Replies leave by another interface, which strict filtering (1) forbids. The kernel uses the larger of the link's
+    // `rp_filter` and that of `all`, so only loose filtering (2) overrides it.
     let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
         .is_ok_and(|value| value.trim() != "0");
     let mut rp_filter = if is_filtered { 2 } else { 0 };
@@ -82,7 +85,8 @@ pub(super) async fn configure(
     if let SublinkKind::Macvlan(macvlan) = kind {
         rp_filter = macvlan.rp_filter.unwrap_or(rp_filter);
         // Otherwise the node's own addresses would resolve to a MAC address that moves.
-        set_ipv4_parameter(index, ARP_IGNORE, 1).context("failed to set arp_ignore")?;
+        set_ipv4_parameter(index, ARP_IGNORE, OWN_ADDRESSES_ONLY)
+            .context("failed to set arp_ignore")?;
         disable_link_local_address(requests, index).await;
     }
     set_ipv4_parameter(index, RP_FILTER, rp_filter.into()).context("failed to set rp_filter")?;
@@ -138,6 +142,7 @@ fn metric(id: u16) -> u32 {
     ROUTE_METRIC + u32::from(id)
 }
 
+/// Deletes the routes that this agent has added to a VLAN link, except the `wanted` ones.
 async fn delete_other_routes(
     requests: &Requests,
     index: u32,
@@ -166,7 +171,8 @@ fn has_attributes(route: &RouteMessage, attributes: &[RouteAttribute]) -> bool {
     attributes.iter().all(|attribute| route.attributes.contains(attribute))
 }
 
-/// Deleting a group waits for RCU once instead of once per link (net/core/rtnetlink.c, `rtnl_group_dellink`).
+/// Deletes links by moving them into one group. Deleting a group waits for RCU once instead of once per link
+/// (net/core/rtnetlink.c, `rtnl_group_dellink`).
 pub(super) async fn delete(
     requests: &Requests,
     indices: &[u32],

@@ -71,22 +71,24 @@ impl Mapper {
         }
     }
 
+    /// Closes, opens and reports the VIP's ports, in a round after each change of the requests and whenever one is due.
     pub(super) async fn run(mut self) {
         let mut all = self.shared.requests.subscribe();
         let vip = self.vip;
-        let none = Requests::new();
+        let no_requests = Requests::new();
 
         loop {
-            let requests = all.borrow().get(&vip).unwrap_or(&none).clone();
+            let requests = all.borrow().get(&vip).unwrap_or(&no_requests).clone();
             self.mappings.retain(|port, _| requests.contains_key(port));
             self.refusals.retain(|port, _| requests.contains_key(port));
             self.close(&requests).await;
 
-            let error = if requests.is_empty() { None } else { self.round(&requests).await.err() };
+            let error =
+                if requests.is_empty() { None } else { self.map_ports(&requests).await.err() };
             let due = if error.is_some() { self.note_failure() } else { self.note_success() };
             self.publish(&requests, error.as_ref());
 
-            let changed = all.wait_for(|all| *all.get(&vip).unwrap_or(&none) != requests);
+            let changed = all.wait_for(|all| *all.get(&vip).unwrap_or(&no_requests) != requests);
             let _ = timeout_at(due, changed).await;
         }
     }
@@ -134,6 +136,7 @@ impl Mapper {
         }
     }
 
+    /// Closes the ports of `records`, which are all on one gateway. That is searched for unless it is `known`.
     async fn close_at(&self, known: Option<Gateway>, records: &[Record]) -> Result<(), Error> {
         let gateway = match known {
             Some(gateway) => gateway,
@@ -154,25 +157,27 @@ impl Mapper {
         Ok(())
     }
 
+    /// Returns the current gateway, or searches for one. With `is_retry`, it also checks whether a better one exists.
     /// Replies leave through the default router, so another gateway serves only until that one has answered.
     async fn choose_gateway(&mut self, is_retry: bool) -> Result<Gateway, Error> {
         if !is_retry && let Some(gateway) = &self.gateway {
             return Ok(gateway.clone());
         }
 
-        let router = default_router(self.interface.index, self.vip).await.unwrap_or_default();
+        let routers = default_router(self.interface.index, self.vip).await.unwrap_or_default();
         if let Some(gateway) = &self.gateway
-            && (router.is_empty() || router.contains(&gateway.address()))
+            && (routers.is_empty() || routers.contains(&gateway.address()))
         {
             return Ok(gateway.clone());
         }
 
+        // A record shows that a default router has served as a gateway, so no other is accepted.
         let has_answered =
-            self.shared.records.all().iter().any(|record| router.contains(&record.gateway));
+            self.shared.records.all().iter().any(|record| routers.contains(&record.gateway));
         let gateway = if has_answered {
-            find_gateway(self.vip, self.interface, &router).await?
+            find_gateway(self.vip, self.interface, &routers).await?
         } else {
-            Gateway::find_preferring(self.vip, self.interface, &router).await?
+            Gateway::find_preferring(self.vip, self.interface, &routers).await?
         };
 
         let previous = self.gateway.replace(gateway.clone());
@@ -183,7 +188,8 @@ impl Mapper {
         Ok(gateway)
     }
 
-    async fn round(&mut self, requests: &Requests) -> Result<(), Error> {
+    /// Adds or renews the mappings that are due or lost. Each is recorded before it is opened.
+    async fn map_ports(&mut self, requests: &Requests) -> Result<(), Error> {
         let is_retry = self.retry_at <= Instant::now();
         if is_retry {
             self.retry_at = Instant::now() + RETRY_INTERVAL;
@@ -211,8 +217,9 @@ impl Mapper {
         shared.records.flush().await;
 
         for (record, request, may_be_open) in due {
+            let is_granted = self.add(&gateway, record.port(), request).await?;
             // A gateway that refuses a renewal keeps the mapping.
-            if !self.add(&gateway, record.port(), request).await? && !may_be_open {
+            if !is_granted && !may_be_open {
                 shared.records.remove(&record);
             }
         }
@@ -238,6 +245,7 @@ impl Mapper {
         Ok(false)
     }
 
+    /// The record for a port on `gateway`, with the lease that was last granted, or else the requested one.
     fn record(&self, gateway: &Gateway, port: Port, request: &Request) -> Record {
         // Some gateways know only permanent mappings. Pinholes always end.
         let granted =
@@ -254,7 +262,7 @@ impl Mapper {
         }
     }
 
-    /// Returns false if the gateway refused.
+    /// Opens or renews a port, and remembers the mapping or the refusal. Returns false if the gateway refused.
     async fn add(
         &mut self,
         gateway: &Gateway,
@@ -279,6 +287,7 @@ impl Mapper {
         Ok(true)
     }
 
+    /// A port's state, given the `error` of the last round.
     fn state(&self, port: Port, error: Option<&Error>) -> State {
         let refusal = self.refusals.get(&port).map(|code| Error::Fault(*code));
         match (error.or(refusal.as_ref()), self.mappings.get(&port)) {
@@ -289,24 +298,28 @@ impl Mapper {
             }
             (Some(error), _) => State::Failed(error.to_string()),
             (None, Some(mapping)) => State::Mapped(mapping.added_at + mapping.forward.lease),
+            // A port with neither a mapping nor an error has found no room among the records.
             (None, None) => State::Failed(format!(
                 "the limit is {MAX_PER_NAMESPACE} ports per namespace and {MAX_RECORDS} in all"
             )),
         }
     }
 
+    /// Publishes the state of each port, and sends one event for each Service that has begun to fail.
     fn publish(&mut self, requests: &Requests, error: Option<&Error>) {
         let mut ports = BTreeMap::new();
         let mut failed = BTreeSet::new();
         for (port, request) in requests {
             let state = self.state(*port, error);
             // One failed round is a lost datagram, or a gateway that has restarted on another port.
+            let may_be_transient = self.failures == 1;
             if let State::Failed(error) = &state
-                && self.failures != 1
-                && failed.insert(request.service.clone())
-                && !self.reported.contains(&request.service)
+                && !may_be_transient
             {
-                self.report_failure(*port, request, error);
+                let is_first_port = failed.insert(request.service.clone());
+                if is_first_port && !self.reported.contains(&request.service) {
+                    self.report_failure(*port, request, error);
+                }
             }
             ports.insert(*port, (request.service.clone(), state));
         }

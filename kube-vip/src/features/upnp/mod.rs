@@ -156,7 +156,8 @@ impl Ports {
     /// Takes the ports from a configuration, and waits briefly until this host has deleted its other mappings.
     pub async fn configure(&self, config: &Config) {
         let requests = requests(config);
-        if !send_if_changed(&self.0.requests, requests.clone()) {
+        let has_changed = send_if_changed(&self.0.requests, requests.clone());
+        if !has_changed {
             return;
         }
 
@@ -192,6 +193,7 @@ async fn find_gateway(
     if addresses.contains(&gateway.address()) { Ok(gateway) } else { Err(Error::NoGateway) }
 }
 
+/// The ports that the configuration asks to forward, by VIP.
 fn requests(config: &Config) -> BTreeMap<IpAddr, BTreeMap<Port, Request>> {
     let mut requests = BTreeMap::<_, BTreeMap<_, _>>::new();
     for (name, upnp) in &config.network.upnp {

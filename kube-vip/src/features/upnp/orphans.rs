@@ -69,6 +69,7 @@ impl Schedule {
     }
 }
 
+/// Checks the orphaned addresses, one at a time, and publishes those that must become VIPs again to close their ports.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut schedules = BTreeMap::<IpAddr, Schedule>::new();
     loop {
@@ -117,9 +118,10 @@ async fn check(shared: &Shared, address: IpAddr, interface: Option<Interface>) -
     const NEEDS_ADDRESS: &str =
         "it needs that address; if another host has it, delete the mapping on the router";
 
+    // Without an address on that link, this node cannot ask the gateway.
     let Some(interface) = interface else { return true };
 
-    let mut is_open = false;
+    let mut needs_address = false;
     for records in shared.records.of(address).chunk_by(|one, next| one.gateway == next.gateway) {
         let result = forget_closed(shared, records, interface).await;
         let cause = match &result {
@@ -129,13 +131,14 @@ async fn check(shared: &Shared, address: IpAddr, interface: Option<Interface>) -
 
         for record in records.iter().filter(|record| shared.records.has(record)) {
             shared.records.fail(record, &cause);
-            is_open |= result.is_ok();
+            needs_address |= result.is_ok();
         }
     }
-    is_open
+    needs_address
 }
 
-/// The records are of one gateway. Stops at the first port that may be open.
+/// Removes the records of the ports that the gateway confirms as closed. The records are of one gateway. Stops at the
+/// first port that may be open.
 async fn forget_closed(
     shared: &Shared,
     records: &[Record],

@@ -192,6 +192,7 @@ impl Records {
         });
     }
 
+    /// Stores the pending changes. After a failure they stay pending, and this pauses before it returns.
     async fn write(&self, store: &mut Store, prefix: &str) {
         let changes = self.0.borrow().pending.clone();
         let update = store.update(|entries| {
@@ -203,6 +204,7 @@ impl Records {
 
         let Err(cause) = update.await else {
             self.0.send_modify(|state| {
+                // A change that was made during the write stays pending.
                 state.pending.retain(|key, record| changes.get(key) != Some(record));
                 state.write_error = None;
             });

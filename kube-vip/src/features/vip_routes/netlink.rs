@@ -26,7 +26,8 @@ struct Record {
     table: u32,
 }
 
-/// Returns whether a route was removed. One that fails does not stop the others.
+/// Removes the recorded routes that are not `wanted`, then records and adds the wanted ones. Returns whether a route
+/// was removed. One that fails does not stop the others.
 pub(super) async fn reconcile(instance: &str, wanted: &[Route]) -> Result<bool> {
     let file = StateFile::new(&run_dir(), instance, "routes", "");
     let known: Vec<Record> = recorded(&file)?;
@@ -74,6 +75,7 @@ async fn add(requests: &Requests, route: &Record) -> Result<()> {
     }
 }
 
+/// The routes that the state file lists. A file from another boot lists none, and a corrupt one is deleted.
 fn recorded(file: &StateFile) -> Result<Vec<Record>> {
     let path = file.path().display();
     match file.read() {

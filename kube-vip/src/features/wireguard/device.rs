@@ -54,6 +54,7 @@ pub(super) async fn renew_session(
     tunnel: Arc<Tunnel>,
     keepalive: u16,
 ) -> anyhow::Result<()> {
+    // Any other key will do. This bit is one that Curve25519's clamping does not overwrite.
     let mut other_key = tunnel.private_key;
     other_key.0[16] ^= 1;
     let peer = tunnel.peer_public_key;

@@ -23,6 +23,7 @@ use rtnetlink::sys::{Socket, SocketAddr};
 use super::device::PeerStats;
 use crate::config::{Tunnel, TunnelKey, TunnelOptions};
 
+/// Replaces the device's key, port and peer; `None` erases them.
 pub(super) fn configure(
     index: u32,
     tunnel: Option<&(Arc<Tunnel>, TunnelOptions)>,
@@ -113,7 +114,7 @@ fn family_id(socket: &Socket) -> io::Result<u16> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Returns the first reply. Later parts of a dump only continue the allowed IPs.
+/// Sends a generic netlink request. Returns the first reply. Later parts of a dump only continue the allowed IPs.
 fn exchange<F>(socket: &Socket, message: GenlMessage<F>, flags: u16) -> io::Result<Option<F>>
 where
     F: GenlFamily + Emitable + ParseableParametrized<[u8], GenlHeader> + Debug,

@@ -32,7 +32,8 @@ pub(super) async fn set_up(name: &str, group: u32, mtu: u16) -> anyhow::Result<(
         "another interface has this name; rename the tunnel, or mount {socket} for a userspace device"
     );
 
-    // The main table has no route to most clients through this device. The larger of the two values counts.
+    // The main table has no route to most clients through this device, which strict filtering (1) requires. The kernel
+    // uses the larger of the device's `rp_filter` and that of `all`, so only loose filtering (2) overrides it.
     let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
         .is_ok_and(|value| value.trim() != "0");
     let rp_filter = if is_filtered { 2 } else { 0 };

@@ -116,6 +116,7 @@ impl Tunnels {
         });
     }
 
+    /// Erases the keys and peers of the stale devices, and of those whose session no longer matches the plan.
     async fn disconnect_outdated(&mut self, plan: &WireGuardPlan) {
         let ended = self.sessions.extract_if(.., |name, session| {
             let options = options_of(&self.options, &session.config);
@@ -150,6 +151,8 @@ impl Tunnels {
         }
     }
 
+    /// Sets up a tunnel's routes and peer, and starts its session. For a running one, an audit only restores what is
+    /// lost. `is_open` says whether the fence lets the tunnel's packets pass.
     async fn connect_one(
         &mut self,
         OwnedTunnel { config, epoch, .. }: &OwnedTunnel,
@@ -164,7 +167,8 @@ impl Tunnels {
             if is_audit {
                 routes::add(config, options.mark, device.index).await?;
             }
-            if !is_audit || session.stats.is_some() {
+            let has_peer = session.stats.is_some();
+            if !is_audit || has_peer {
                 return Ok(());
             }
         }
@@ -270,6 +274,7 @@ impl Session {
             && options == self.options
     }
 
+    /// Reads the device's counters, forces a handshake if the hub has been silent, and fails if the tunnel is down.
     async fn check(&mut self) -> anyhow::Result<()> {
         let Tunnel { name, peer: (host, port), .. } = &*self.config;
         let result = device::stats(name, self.device).await;
@@ -278,7 +283,8 @@ impl Session {
 
         let now = Instant::now();
         self.liveness.observe(stats, now);
-        if self.liveness.take_probe(now) {
+        let is_probe_due = self.liveness.take_probe(now);
+        if is_probe_due {
             device::renew_session(self.device, Arc::clone(&self.config), self.options.keepalive)
                 .await?;
         }

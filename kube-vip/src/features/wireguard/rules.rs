@@ -99,6 +99,8 @@ impl Rules {
         }
     }
 
+    /// Replaces the table of each IP family. If the tunnels are the same as at the last write (`is_same`), it only
+    /// restores a missing table.
     fn write(&self, tunnels: &Tunnels, is_same: bool) -> Result<(), NetfilterError> {
         let filter = match Filter::open() {
             // A kernel without nftables has nothing to remove.
@@ -133,7 +135,7 @@ impl Rules {
                 }
             }
             for (tunnel, options, index) in own {
-                add(&mut batch, table, tunnel, options, index);
+                add_tunnel_rules(&mut batch, table, tunnel, options, index);
             }
             filter.change(batch)?;
         }
@@ -166,7 +168,9 @@ fn set_priority(priority: &[u8]) -> [Expression<'_>; 2] {
     [Put(ONE, priority), SetPriority(ONE)]
 }
 
-fn add(
+/// Adds the sets and rules for one tunnel, whose device has the interface `index`. The module's documentation describes
+/// the chains.
+fn add_tunnel_rules(
     batch: &mut Batch,
     table: Table<'_>,
     tunnel: &OwnedTunnel,
@@ -180,8 +184,10 @@ fn add(
     let address = octets(&vip);
     let index = index.to_ne_bytes();
     let mark = u32::from(options.mark).to_ne_bytes();
+    // The IP and TCP headers, without options.
     let headers_length = if vip.is_ipv4() { 40 } else { 60 };
     let mss = (options.mtu - headers_length).to_be_bytes();
+    // The protocol number of ICMP or ICMPv6.
     let icmp = [if vip.is_ipv4() { 1 } else { 58 }];
 
     let destination = &destination(vip.is_ipv4());
@@ -199,6 +205,7 @@ fn add(
 
     rule("early", &[inbound, set_mark]);
 
+    // Admit balanced ports, known connections, ICMP and, if enabled, the host's own ports.
     rule("admit", &[inbound, to_vip, listed, &set_priority(&BALANCED)]);
     rule("admit", &[inbound, is_balanced, listed, &[ACCEPT]]);
     rule("admit", &[inbound, is_balanced, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
@@ -213,6 +220,7 @@ fn add(
     }
     rule("admit", &[inbound, &[DROP]]);
 
+    // Move the mark from the packet to its connection, so that replies are routed into the tunnel.
     rule("late", &[inbound, is_unlabelled, &IS_NEW, &IS_TRANSLATED, &[DROP]]);
     rule("late", &[inbound, &IS_SYN, clamp]);
     rule("late", &[inbound, &[Put(ONE, &mark), SetConnectionMark(ONE)]]);

@@ -19,6 +19,7 @@ pub(super) fn socket(name: &str) -> String {
     format!("/var/run/wireguard/{name}.sock")
 }
 
+/// Replaces the device's key, port and peer; `None` erases them.
 pub(super) async fn configure(
     name: &str,
     tunnel: Option<&(Arc<Tunnel>, TunnelOptions)>,
@@ -76,6 +77,7 @@ fn value<'a>(reply: &'a str, key: &str) -> Option<&'a str> {
     reply.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
 }
 
+/// Sends a command to the device's socket, and returns the reply if its `errno` is 0.
 async fn request(name: &str, text: &str) -> io::Result<String> {
     let mut reply = String::new();
     let exchange = async {

@@ -74,6 +74,8 @@ impl Macs {
     }
 }
 
+/// The next state of a Pod's entry, given its current next hop. A MAC address is final once it has stayed the same for
+/// [`CONFIRMATION`].
 fn advance(entry: Option<Entry>, hop: Option<&Hop>) -> Option<Entry> {
     if let Some(Entry::Final(_)) = entry {
         return entry;

@@ -42,7 +42,7 @@ pub fn follow(
     follow_strictly(api, requests, is_strict)
 }
 
-/// While `is_strict`, the result also has the Pods that no Service selects.
+/// Like [`follow`]. While `is_strict`, the result also has the Pods that no Service selects.
 pub(super) fn follow_strictly(
     mut api: NodePods,
     mut requests: watch::Receiver<Arc<Egress>>,
@@ -76,7 +76,8 @@ struct Follower {
 }
 
 impl Follower {
-    /// Returns when no Service has egress.
+    /// Publishes the selected Pods after each change, and lists them periodically if they cannot be watched. Returns
+    /// when no Service has egress.
     async fn run(
         mut self,
         api: &mut NodePods,
@@ -98,8 +99,9 @@ impl Follower {
                 self.slice_watch = Some(api.endpoints(self.services.clone()));
             }
 
-            let lists_all = *is_strict.borrow_and_update();
-            let interval = if lists_all { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
+            let includes_unselected = *is_strict.borrow_and_update();
+            let interval =
+                if includes_unselected { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
             list_at = list_at.min(listed_at + interval);
             if self.pod_watch.is_none() && list_at <= Instant::now() {
                 self.error = self.list(api).await.err();
@@ -107,11 +109,12 @@ impl Follower {
                 list_at = listed_at + if self.error.is_some() { RETRY } else { interval };
             }
 
-            send_if_changed(sender, self.select(&egress, lists_all, &mut macs));
+            send_if_changed(sender, self.select(&egress, includes_unselected, &mut macs));
 
-            let has_pods = sender.borrow().pods.as_ref().is_none_or(|pods| !pods.is_empty());
-            let polls =
-                self.pod_watch.is_none() && (has_pods || list_at < listed_at + MAX_LIST_INTERVAL);
+            let may_have_pods = sender.borrow().pods.as_ref().is_none_or(|pods| !pods.is_empty());
+            // Without a watch, poll only while there may be Pods, or if a list is due early.
+            let polls = self.pod_watch.is_none()
+                && (may_have_pods || list_at < listed_at + MAX_LIST_INTERVAL);
             tokio::select! {
                 Ok(()) = requests.changed() => {}
                 Ok(()) = is_strict.changed() => {}
@@ -126,9 +129,11 @@ impl Follower {
         }
     }
 
-    fn select(&self, egress: &Egress, lists_all: bool, macs: &mut Macs) -> EgressPods {
+    fn select(&self, egress: &Egress, includes_unselected: bool, macs: &mut Macs) -> EgressPods {
         let mut pods = match (&self.pods, &self.slices) {
-            (Some(pods), Some(slices)) => Some(selection::select(egress, pods, slices, lists_all)),
+            (Some(pods), Some(slices)) => {
+                Some(selection::select(egress, pods, slices, includes_unselected))
+            }
             _ => None,
         };
         macs.update(pods.as_deref_mut().unwrap_or_default());

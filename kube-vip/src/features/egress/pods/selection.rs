@@ -9,11 +9,12 @@ use kube_vip_kubernetes::services::Name;
 use crate::config::{Egress, EgressService};
 use crate::view::EgressPod;
 
+/// Returns the Pods with the Services that select each, oldest Service first.
 pub(super) fn select(
     egress: &Egress,
     pods: &Pods,
     slices: &BTreeMap<Name, Endpoints>,
-    lists_all: bool,
+    includes_unselected: bool,
 ) -> Vec<EgressPod> {
     let mut by_age: Vec<_> = egress.services.iter().collect();
     by_age.sort_by_key(|(_, service)| &service.created);
@@ -26,7 +27,7 @@ pub(super) fn select(
                 services.push(name.clone());
             }
         }
-        if services.is_empty() && !lists_all {
+        if services.is_empty() && !includes_unselected {
             continue;
         }
 
@@ -40,6 +41,7 @@ pub(super) fn select(
     selected
 }
 
+/// Whether a Service selects a Pod: by its labels or, without a selector, by the Service's EndpointSlices.
 fn selects(
     name: &Name,
     service: &EgressService,
