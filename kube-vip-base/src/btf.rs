@@ -22,6 +22,13 @@ pub mod kind {
 /// The first word of `struct btf_header`: magic, version and flags.
 pub const MAGIC: u32 = 0x0001_eb9f;
 
+/// The size of `struct btf_header`.
+const HEADER_LENGTH: u32 = 24;
+/// Offsets of `e_shoff`, `e_shentsize`, `e_shnum` and `e_shstrndx` in `Elf64_Ehdr` (elf(5)).
+const E_SHOFF: usize = 0x28;
+const E_SHENTSIZE: usize = 0x3a;
+const E_SHNUM: usize = 0x3c;
+const E_SHSTRNDX: usize = 0x3e;
 /// Offsets of `sh_offset` and `sh_size` in `Elf64_Shdr` (elf(5)).
 const SECTION_OFFSET: usize = 0x18;
 const SECTION_SIZE: usize = 0x20;
@@ -77,7 +84,10 @@ impl<'a> Btf<'a> {
         Self::read(content(object, header)?)
     }
 
+    /// Parses the content of a `.BTF` section; `None` if it is invalid.
     pub fn read(section: &'a [u8]) -> Option<Self> {
+        // The words of `struct btf_header`: magic, version and flags; header length; offset and
+        // length of the types; offset and length of the names.
         let header = |index: usize| word(section, 4 * index);
         if header(0)? & 0x00ff_ffff != MAGIC {
             return None;
@@ -121,7 +131,7 @@ pub fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
 
     let start = new.len();
     let types_length = types.len() as u32;
-    let btf_header = [MAGIC, 24, 0, types_length, types_length, names.len() as u32];
+    let btf_header = [MAGIC, HEADER_LENGTH, 0, types_length, types_length, names.len() as u32];
     new.extend(btf_header.map(u32::to_ne_bytes).concat());
     new.extend([types, names].concat());
 
@@ -135,10 +145,10 @@ pub fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
 
 /// The offset of the header of the `.BTF` section (`Elf64_Ehdr`, elf(5)).
 fn section_header(object: &[u8]) -> Option<usize> {
-    let first_header = long(object, 0x28)?;
-    let header_size = half(object, 0x3a)?;
-    let section_count = half(object, 0x3c)?;
-    let names_index = half(object, 0x3e)?;
+    let first_header = long(object, E_SHOFF)?;
+    let header_size = half(object, E_SHENTSIZE)?;
+    let section_count = half(object, E_SHNUM)?;
+    let names_index = half(object, E_SHSTRNDX)?;
 
     let header_at = |index: usize| {
         first_header.checked_add(index * header_size).filter(|at| *at < object.len())

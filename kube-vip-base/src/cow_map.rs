@@ -103,6 +103,8 @@ impl<K: Ord, V> CowMap<K, V> {
         std::iter::from_fn(move || {
             loop {
                 old.skip_common(&mut new);
+                // Merge the two sorted sequences: the smaller key advances, and equal keys advance
+                // together.
                 let order = match (old.key(), new.key()) {
                     (Some(old), Some(new)) => old.cmp(new),
                     (Some(_), None) => Ordering::Less,
@@ -153,14 +155,16 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         Arc::make_mut(&mut self.pages).iter_mut().flat_map(Arc::make_mut).map(|(_, value)| value)
     }
 
+    /// Inserts or replaces an entry. A shared page is copied first, and a full one is split.
     pub fn insert(&mut self, key: K, value: V) {
-        let (number, index) = self.place(&key);
+        let (page_index, index) = self.place(&key);
         let pages = Arc::make_mut(&mut self.pages);
         if index.is_err() {
             self.len += 1;
         }
 
-        let Some(page) = pages.get_mut(number) else {
+        // Only an empty map has no page.
+        let Some(page) = pages.get_mut(page_index) else {
             pages.push(Arc::new(vec![(key, value)]));
             return;
         };
@@ -178,18 +182,18 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         if page.len() == 2 * PAGE_SIZE {
             let second = page.split_off(PAGE_SIZE);
             page.shrink_to_fit();
-            pages.insert(number + 1, Arc::new(second));
+            pages.insert(page_index + 1, Arc::new(second));
         }
     }
 
     pub fn remove(&mut self, key: &K) {
-        let (number, Ok(index)) = self.place(key) else { return };
+        let (page_index, Ok(index)) = self.place(key) else { return };
 
         let pages = Arc::make_mut(&mut self.pages);
-        let page = Arc::make_mut(&mut pages[number]);
+        let page = Arc::make_mut(&mut pages[page_index]);
         page.remove(index);
         if page.is_empty() {
-            pages.remove(number);
+            pages.remove(page_index);
         }
         self.len -= 1;
     }
@@ -257,6 +261,7 @@ impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<_> = entries.into_iter().collect();
         entries.sort_by(|(one, _), (other, _)| one.cmp(other));
+        // `dedup_by` keeps the first of equal entries, so the swap puts the later one there.
         entries.dedup_by(|next, kept| {
             let is_same = next.0 == kept.0;
             if is_same {

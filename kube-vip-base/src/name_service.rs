@@ -101,6 +101,8 @@ fn getent(database: &str, key: &str) -> io::Result<Option<String>> {
     run_lookup(&mut command, GETENT_TIMEOUT)
 }
 
+/// Runs a `getent` command, and kills it after `timeout`. Returns its output; `None` if the key is
+/// unknown.
 fn run_lookup(command: &mut Command, timeout: Duration) -> io::Result<Option<String>> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn()?;

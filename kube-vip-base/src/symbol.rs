@@ -78,6 +78,7 @@ impl Symbol {
 
         let mut interner = interner_mut();
         let mut quota = interner.quotas.remove(namespace).unwrap_or_default();
+        // A full quota regains the strings that have since turned out to be Node names.
         if quota.symbols.len() >= MAX_PER_NAMESPACE && quota.nodes < interner.nodes.len() {
             quota.symbols.retain(|symbol| !interner.nodes.contains(symbol));
             quota.nodes = interner.nodes.len();

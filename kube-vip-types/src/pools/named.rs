@@ -97,7 +97,8 @@ impl From<Communities> for Vec<String> {
     }
 }
 
-/// The first changed pool that collides with an unchanged or an earlier one.
+/// Finds the first `changed` pool whose name or addresses collide with an unchanged pool of `last`
+/// or an earlier changed one. Returns its index and the reason.
 pub fn conflict(
     last: &BTreeMap<String, NamedPool>,
     changed: &[(&str, NamedPool)],

@@ -15,8 +15,10 @@ const FIELDS: &str = "addresses, autoAssign, priority, namespaces, namespaceSele
                       interfaces, routers, communities, localPref, nodes, preferredNodes, failbackSeconds or \
                       nodeAddressPorts";
 
+/// Parses the value of the ConfigMap key `pool-NAME`, with one advertisement for each method of
+/// announcing.
 pub fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
-    // The name becomes part of a Lease's.
+    // The pool's name becomes part of a Lease's name.
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if !(1..=63).contains(&name.len()) || !name.chars().all(is_plain) || name.ends_with('-') {
         return Err("invalid name: expected up to 63 lowercase letters, digits and dashes".into());
@@ -44,6 +46,7 @@ pub fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
         return Ok(pool);
     }
 
+    // `announce` was not set.
     if methods == [None] {
         methods = implied_methods(&common);
     }
@@ -100,6 +103,8 @@ fn implied_methods(fields: &Advertisement) -> Vec<Option<Method>> {
     }
 }
 
+/// Parses a pool's YAML into its fields, without the null ones. Anything but a mapping is taken as
+/// `addresses`.
 fn mapping(text: &str) -> Result<Map<String, Value>, String> {
     if text.len() > MAX_BYTES {
         return Err(format!("longer than {MAX_BYTES} bytes"));

@@ -85,7 +85,7 @@ impl Pool {
 
         let mut all: Vec<Self> = Vec::new();
         for entry in entries {
-            let (first, last) = range(entry.trim(), false)?;
+            let (first, last) = range(entry.trim(), /* skips_ends */ false)?;
             let new = Self { ranges: vec![(first, last)], has_ends: false };
             if first.is_unspecified() {
                 return Err(format!("{first} asks for DHCP, which needs a cidr- key"));
@@ -132,11 +132,13 @@ impl Pool {
             IpAddr::V4(v4) if self.has_ends => v4.to_bits().into(),
             IpAddr::V6(v6) if self.has_ends => v6.to_bits(),
             IpAddr::V4(v4) => {
+                // Each /24 has 254 allocatable addresses, without .0 and .255.
                 let full_networks = v4.to_bits() / 256;
                 let host = v4.to_bits() % 256;
                 u128::from(full_networks * 254 + host.min(254))
             }
             IpAddr::V6(v6) => {
+                // The first address of each /64 is reserved.
                 let reserved = v6.to_bits() >> 64;
                 v6.to_bits() - reserved
             }
@@ -193,6 +195,8 @@ impl Pool {
     }
 }
 
+/// Parses and validates one CIDR, range or address. `0.0.0.0` and `::` alone are allowed, and stand
+/// for DHCP.
 fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
     let shown: String = word.chars().take(MAX_QUOTED_CHARS).collect();
     let Some((first, last)) = parse_ends(word, skips_ends) else {
@@ -217,6 +221,8 @@ fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
     }
 }
 
+/// The first and last address of a CIDR, range or address. With `skips_ends`, an IPv4 network
+/// larger than a /31 loses its network and broadcast addresses.
 fn parse_ends(word: &str, skips_ends: bool) -> Option<Range> {
     if !word.contains('/') {
         let (first, last) = word.split_once('-').unwrap_or((word, word));

@@ -53,6 +53,7 @@ impl Selector {
         if self == other {
             return self.clone();
         }
+        // An empty selector matches everything, so the concatenation is the other one.
         if self.is_empty() || other.is_empty() {
             return Self([&self.0[..], &other.0].concat());
         }
@@ -90,6 +91,7 @@ impl FromStr for Selector {
             return Err(format!("the label selector is longer than {MAX_BYTES} bytes"));
         }
 
+        // Commas separate terms, except inside the parentheses of `in (a,b)`.
         let mut is_in_list = false;
         let words = text.split(|c| {
             match c {
@@ -132,11 +134,12 @@ impl Term {
         Ok(Self { key: expression.key, values, negated })
     }
 
+    /// Parses one term: `key`, `!key`, or a key with a comparison. `None` if it is invalid.
     fn parse(word: &str) -> Option<Self> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
 
-        let absent = word.strip_prefix('!').map(str::trim_start);
-        let word = absent.unwrap_or(word);
+        let after_negation = word.strip_prefix('!').map(str::trim_start);
+        let word = after_negation.unwrap_or(word);
         let key_length = word.find(|c| !is_plain(c)).unwrap_or(word.len());
         let (key, comparison) = word.split_at(key_length);
         if key.is_empty() {
@@ -145,9 +148,9 @@ impl Term {
 
         let key = key.to_owned();
         if comparison.is_empty() {
-            return Some(Self { key, values: BTreeSet::new(), negated: absent.is_some() });
+            return Some(Self { key, values: BTreeSet::new(), negated: after_negation.is_some() });
         }
-        if absent.is_some() {
+        if after_negation.is_some() {
             return None;
         }
 
