@@ -171,6 +171,7 @@ fn is_only_in_status(service: &Service, entry: &Ingress) -> bool {
     address.is_ipv4() != in_spec.to_canonical().is_ipv4()
 }
 
+/// Returns `vip` if a Service may have that kind of address.
 fn check(vip: IpAddr) -> Result<IpAddr, ServiceCondition> {
     if vip.is_unspecified() {
         return Err(refused(format!("{vip} has not been replaced by a leased address")));

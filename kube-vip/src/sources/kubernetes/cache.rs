@@ -103,6 +103,7 @@ impl Cache {
                 continue;
             }
 
+            // Backends that no longer fit need a full evaluation.
             spare = (spare + balancer.backends.len()).checked_sub(backends.len())?;
             *balancer = Arc::new(LoadBalancer { backends, ..LoadBalancer::clone(balancer) });
             for vip in &evaluated.vips {

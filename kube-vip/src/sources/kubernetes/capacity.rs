@@ -180,6 +180,7 @@ impl Backends {
         let count = port.backends.len();
         let total = self.total + count;
 
+        // Deduplication is put off for as long as the plain sum fits.
         if self.distinct.is_none() && total < capacity {
             self.pending.ports.push((port.protocol, Arc::clone(&port.backends)));
         } else {

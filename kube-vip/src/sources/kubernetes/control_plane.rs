@@ -121,6 +121,8 @@ fn vip_record(manager: &Manager, host: &Host, election: &Election, address: &IpA
     }
 }
 
+/// The VRRP election for `vips`, which tracks the local API server.
+///
 /// A node whose API server is down becomes the last resort or, since that needs preemption, ineligible.
 fn vrrp(
     group: &Group,

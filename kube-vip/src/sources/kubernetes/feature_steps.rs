@@ -68,6 +68,7 @@ impl FeatureSteps {
         let interfaces = Interfaces { links, allowed: allowed.as_deref() };
         let mistakes = self.mistaken_edits.revert(&mut all, &interfaces);
 
+        // Track the Services that use a feature, so that later steps need not visit the others.
         for change in self.seen.changes(&all) {
             let member = change
                 .new

@@ -65,6 +65,7 @@ impl MistakenEdits {
         self.record_edits(services);
 
         let mut warnings = Vec::new();
+        // A previous version is kept only for as long as it repairs a mistake.
         for (name, previous) in std::mem::take(&mut self.previous) {
             let Some(service) = services.get(&name) else { continue };
             if service.uid != previous.uid {
@@ -97,6 +98,7 @@ fn with_annotations_of(previous: &Service, service: &Service) -> Service {
     reverted
 }
 
+/// Fails if the Service's DHCP, node, VLAN or interface annotations are unusable on this host.
 fn check(name: &Name, service: &Service, host: &Interfaces<'_>) -> Result<(), ServiceCondition> {
     network::request::dhcp(name, service)?;
     pools::annotations::node_rule(service, &mut Vec::new())?;

@@ -59,6 +59,8 @@ struct Corrector {
 }
 
 impl Corrector {
+    /// Replaces each node address that is really a Service's with the node's own. `services` is
+    /// `None` until they are listed.
     fn correct(&mut self, nodes: &mut Nodes, services: Option<&Services>) {
         let before = std::mem::take(&mut self.replaced);
         for (name, node) in nodes {
@@ -80,6 +82,7 @@ impl Corrector {
                         );
                         self.replaced.insert(key, own);
                     }
+                    // Until the Services are known, the replacement is provisional.
                     None => {}
                 }
                 node.addresses[index] = own;

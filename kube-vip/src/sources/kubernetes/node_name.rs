@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use kube_vip_kubernetes::nodes::Nodes;
 
-/// `addresses` are this host's. A new cluster has no Nodes yet.
+/// The message for a host whose `name` is not among the Nodes. `addresses` are this host's. A new
+/// cluster has no Nodes yet, which is no error.
 pub(super) fn error(name: &str, nodes: &Nodes, addresses: &[IpAddr]) -> Option<String> {
     if nodes.is_empty() || nodes.contains_key(name) {
         return None;

@@ -194,6 +194,7 @@ fn serving_backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
     };
 
     let ready = ReadyFamilies::new(&all);
+    // Usually no weight changes, and the list can stay shared.
     if all.iter().all(|backend| ready.takes_connections(backend) == is_ready(backend)) {
         return all;
     }

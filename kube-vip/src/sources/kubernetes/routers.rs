@@ -88,6 +88,7 @@ pub(super) fn default_router_id(source: Option<IpAddr>, local: &Peer) -> Ipv4Add
     let mut hasher = DefaultHasher::new();
     local.id.hash(&mut hasher);
     let hash = hasher.finish() as u32;
+    // The first octet is kept between 1 and 127, so the ID is neither zero nor multicast.
     Ipv4Addr::from((hash >> 1) | (1 << 24))
 }
 

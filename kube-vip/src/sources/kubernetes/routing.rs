@@ -103,6 +103,8 @@ pub(super) fn may_route(manager: &Manager) -> bool {
 }
 
 impl SecretRouters {
+    /// Returns the routers in the Secret. If that is invalid, adds a notice and returns the last
+    /// valid ones.
     fn refresh(
         &self,
         bgp: &Bgp,

@@ -29,6 +29,7 @@ pub(super) struct Uplinks {
     pub(super) default_route: Option<String>,
 }
 
+/// Selects the uplinks from the settings, and otherwise from the routes.
 pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Uplinks> {
     if !manager.mode.is_routed() {
         return Ok(Uplinks {
@@ -55,7 +56,8 @@ pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Upl
     })
 }
 
-/// The first uplink in routed modes. `named` is `vip_interface`.
+/// The first uplink in routed modes. The order of preference is `named` (`vip_interface`), the BGP
+/// source interface, the default route's, one that reaches a router, and any with a subnet.
 fn routed_interface<'a>(
     manager: &Manager,
     links: &'a Links,

@@ -188,6 +188,8 @@ impl ClusterWatches {
             services = Some(receiver);
         }
 
+        // The other stages read the Services with those of other load balancers marked, and the
+        // Nodes with their addresses corrected.
         let listed_services = services.clone();
         let (taken_sender, taken_leases) = watch::channel(TakenLeases::default());
         if let Some(identity) = identity

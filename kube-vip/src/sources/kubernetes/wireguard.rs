@@ -66,7 +66,8 @@ pub(super) fn saved(server: &Access, manager: &Manager) -> Option<Part<SavedTunn
     }
 }
 
-/// Returns with the restored tunnels, or after the first attempt, so that the first configuration usually has them.
+/// Polls the tunnels' Secret. Returns with the restored tunnels, or after the first attempt, so
+/// that the first configuration usually has them.
 pub(super) async fn follow(
     server: &Access,
     manager: &Manager,
@@ -90,8 +91,10 @@ pub(super) async fn follow(
         api_servers: manager.control_plane.as_ref().map(|_| Vec::new()),
     };
 
-    if !reader.restore() {
+    let is_restored = reader.restore();
+    if !is_restored {
         let is_read = reader.read().await;
+        // Without the API server, fall back on the state that an earlier agent has saved.
         if !is_read && server.saved().exists() && server.saved().restore().await {
             reader.restore();
         }
@@ -201,7 +204,8 @@ impl Reader {
         true
     }
 
-    /// Returns whether the API server has answered.
+    /// Reads the Secret and the API servers, resolves the hubs, and saves the result. Returns
+    /// whether the API server has answered.
     async fn read(&mut self) -> bool {
         let secret = self.api.secret(&self.namespace, SECRET, TUNNELS).await;
         let is_answered = secret.is_ok();
@@ -271,7 +275,8 @@ impl Reader {
         }
     }
 
-    /// A Secret with errors is refused whole, unless there is no earlier configuration to keep.
+    /// Replaces the tunnels with those in the Secret's value. A Secret with errors is refused
+    /// whole, unless there is no earlier configuration to keep.
     fn adopt(&mut self, bytes: Option<Vec<u8>>) -> Result<(), String> {
         let bytes = bytes.ok_or_else(|| format!("it is missing, or has no key {TUNNELS}"))?;
         let Secret { mut tunnels, options, errors, warnings } =
@@ -285,6 +290,7 @@ impl Reader {
         self.warnings = warnings;
 
         if errors.is_empty() || self.tunnels.is_empty() {
+            // A hub keeps its last address until its name is resolved again.
             for new in &mut tunnels {
                 if new.endpoint.is_none()
                     && let Some(old) = self.tunnels.iter().find(|old| old.name == new.name)
@@ -301,7 +307,8 @@ impl Reader {
     }
 }
 
-/// Keeps the endpoint while it is among the answers, or if there are none. IPv4 comes first, as in Go kube-vip.
+/// Resolves the tunnel's hub. Keeps the endpoint while it is among the answers, or if there are
+/// none. IPv4 comes first, as in Go kube-vip.
 async fn resolve(tunnel: &mut Tunnel) -> Result<(), String> {
     let (host, port) = &tunnel.peer;
     let addresses = match timeout(DNS_TIMEOUT, nss::host_addresses(host)).await {
@@ -334,7 +341,8 @@ fn resolve_error(tunnel: &Tunnel, cause: &str) -> String {
 }
 
 impl Networks {
-    /// Devices without Ethernet are exempt: a node may itself be a member of the hub's network.
+    /// The networks that no tunnel may capture, each with a description. Devices without Ethernet
+    /// are exempt: a node may itself be a member of the hub's network.
     fn reserved(&self) -> Vec<(IpNet, String)> {
         let mut reserved = Vec::new();
         for (name, link) in self.links.borrow().iter().filter(|(_, link)| !link.lacks_ethernet) {

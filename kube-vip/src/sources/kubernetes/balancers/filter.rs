@@ -87,20 +87,23 @@ impl Filter {
         self.output.extend(self.left.clone());
     }
 
+    /// Whether a changed Service may belong to a load balancer that is not known yet.
     fn needs_survey(&self, old: Option<&Service>, new: &Service, is_outdated: bool) -> bool {
         if !self.identity.selects(new) {
             return false;
         }
 
         if let Some(writer) = self.identity.foreign_writer(new) {
-            let is_news = old.and_then(Balancer::of_status).as_ref() != Some(&writer);
-            return is_news && !self.rivals.contains_key(&writer);
+            let is_new_writer = old.and_then(Balancer::of_status).as_ref() != Some(&writer);
+            return is_new_writer && !self.rivals.contains_key(&writer);
         }
 
         let is_contestable = old.is_none() && new.class.is_none();
         is_contestable && is_outdated && self.identity.takeover != Takeover::Implied
     }
 
+    /// Keeps a marked copy of a Service that is left to another load balancer, and drops the copy
+    /// otherwise.
     fn judge(&mut self, name: &Name, service: &Service) {
         let Some((code, text)) = self.reason_to_leave(name, service) else {
             self.left.remove(name);
@@ -118,6 +121,7 @@ impl Filter {
         }
     }
 
+    /// Why these agents must not serve a Service, at least for now; `None` if they may.
     fn reason_to_leave(&self, name: &Name, service: &Service) -> Option<(Code, String)> {
         let is_unchecked = self.unchecked.contains(name);
         let is_undisputed = self.rivals.is_empty() && !is_unchecked;
@@ -135,7 +139,8 @@ impl Filter {
         let is_implied = self.identity.takeover == Takeover::Implied;
         let shares_leases =
             presence.has_our_lease || (is_implied && *balancer == Balancer::KubeVip);
-        if is_served && !(shares_leases && presence.state != State::Suspected) {
+        let must_hand_back = shares_leases && presence.state != State::Suspected;
+        if is_served && !must_hand_back {
             return None;
         }
 
@@ -167,6 +172,7 @@ impl Filter {
             .or_else(|| takers.find(|(balancer, _)| **balancer != Balancer::CloudProvider))
     }
 
+    /// The code and message for a Service that is left to `rival`.
     fn explain(&self, service: &Service, rival: &Presence) -> (Code, String) {
         const COMMAND: &str = "repeat `kube-vip manifest install` with --takeOver (Helm: --set \
                                env.svc_takeover=true)";

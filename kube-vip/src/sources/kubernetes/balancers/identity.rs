@@ -72,8 +72,9 @@ impl Identity {
         Some(writer)
     }
 
+    /// Whether these agents cooperate with `balancer` instead of competing for its Services.
     pub(super) fn works_with(&self, balancer: &Balancer) -> bool {
-        // That mode has its own handover, in both directions.
+        // Replacing MetalLB has its own handover, in both directions.
         let replaces_metallb = self.rules.metallb.is_some();
 
         match balancer {

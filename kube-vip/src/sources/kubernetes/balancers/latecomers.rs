@@ -13,6 +13,8 @@ use super::survey::list_pods;
 use crate::config::Config;
 use crate::status::condition::{Code, Condition};
 
+/// Returns a condition for each load balancer whose Pods take the class of a Service that these
+/// agents serve.
 pub(crate) async fn find_latecomers(
     client: &Client,
     installation: &Installation,

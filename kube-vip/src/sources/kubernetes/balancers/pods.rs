@@ -36,6 +36,8 @@ pub(super) struct BalancerPod {
     pub(super) only_allocates: bool,
 }
 
+/// Identifies the load balancer that a Pod belongs to. `None` for other, terminating or untrusted
+/// Pods.
 pub(super) fn recognise(pod: &Value) -> Option<BalancerPod> {
     let metadata = &pod["metadata"];
     if !metadata["deletionTimestamp"].is_null() {
@@ -111,6 +113,8 @@ pub(crate) fn setting<'a>(container: &'a Value, variable: &str, name: &str) -> O
     }
 }
 
+/// The value of `--name=value` or `--name value` in a container's arguments; `true` for a bare
+/// flag.
 fn flag<'a>(container: &'a Value, name: &str) -> Option<&'a str> {
     let mut words = items(&container["args"]).map(text);
     while let Some(word) = words.next() {

@@ -91,12 +91,15 @@ impl Surveyor {
         }
     }
 
+    /// Reads the Leases, Pods and address registry, and probes for the load balancers that they
+    /// leave in doubt.
     pub(super) async fn survey(&mut self, cluster: &Cluster) -> Result<Survey> {
         let client = survey::client(&self.server).await?;
         let (leases, pods) = tokio::join!(
             timeout(REQUEST_TIMEOUT, self.read_leases(&client, cluster)),
             self.read_pods(&client, cluster)
         );
+        // The outer error is the timeout.
         let leases = leases.context("failed to list Leases")?.context("failed to list Leases")?;
 
         let mut survey = Survey { pods, ..Survey::default() };
@@ -132,6 +135,7 @@ impl Surveyor {
         Ok(())
     }
 
+    /// Lists the Pods of other load balancers. `None` if that fails or is not attempted.
     async fn read_pods(&self, client: &Client, cluster: &Cluster) -> Option<Vec<BalancerPod>> {
         // The roles for Go's manifests may not allow this, so it needs a reason there.
         let has_reason = self.identity.takeover != Takeover::Implied
@@ -153,6 +157,7 @@ impl Surveyor {
         }
     }
 
+    /// Lists the Leases of this installation, and those that other load balancers may hold.
     async fn read_leases(
         &self,
         client: &Client,
@@ -190,7 +195,8 @@ impl Surveyor {
                 && !cluster.is_served(name, service)
             {
                 let is_irrelevant = !self.identity.selects(service);
-                candidates.push((is_irrelevant, host != self.identity.node, name));
+                let is_remote = host != self.identity.node;
+                candidates.push((is_irrelevant, is_remote, name));
             }
         }
 
@@ -213,6 +219,8 @@ impl Surveyor {
         names
     }
 
+    /// Judges whether each Lease is alive, by comparing its `renewTime` with that of earlier
+    /// surveys.
     fn add_states(
         &mut self,
         leases: BTreeMap<LeaseName, Lease>,
@@ -238,6 +246,7 @@ impl Surveyor {
         judged
     }
 
+    /// Adds the registry's addresses to `survey`, and marks as held those whose claim is current.
     async fn add_claims(&self, survey: &mut Survey, claims: &[Claim], cluster: &Cluster) {
         let mut unread = BTreeSet::new();
         for claim in claims {
@@ -252,7 +261,7 @@ impl Surveyor {
             }
         }
 
-        // There may be thousands, and they matter only beside another load balancer.
+        // There may be thousands of unread Leases, and they matter only beside another load balancer.
         let is_alone = Scene::new(&self.identity, cluster, survey).rivals().is_empty();
         if unread.is_empty() || (is_alone && survey.record.is_empty()) {
             return;
@@ -273,6 +282,7 @@ impl Surveyor {
         &mut self,
         candidates: BTreeMap<Balancer, Vec<IpAddr>>,
     ) -> BTreeMap<IpAddr, State> {
+        // Outside the cluster nothing can be probed, so every address stays in doubt.
         let Some(links) = self.links.as_ref().map(|links| links.borrow().clone()) else {
             let addresses = candidates.into_values().flatten();
             return addresses.map(|address| (address, State::Suspected)).collect();
@@ -283,6 +293,7 @@ impl Surveyor {
 
         let mut segments = BTreeMap::new();
         for mut addresses in candidates.into_values().take(MAX_PROBED_BALANCERS) {
+            // One answer suffices, so an address that answered last time stands for all.
             if let Some(known) = addresses.iter().find(|address| self.answering.contains(address)) {
                 addresses = vec![*known];
             }
@@ -325,6 +336,8 @@ impl Survey {
 }
 
 impl Renewal {
+    /// `Running` if the Lease was seen being renewed, `Suspected` while that may still happen, and
+    /// otherwise `Stopped`.
     fn state(self, lease: &Snapshot, now: Instant) -> State {
         let duration = lease.record.duration();
         let unchanged_for = now - self.seen;

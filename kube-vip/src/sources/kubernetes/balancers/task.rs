@@ -100,6 +100,7 @@ struct Task {
 }
 
 impl Task {
+    /// Waits for the first Services, and then surveys whenever that is due.
     async fn run(mut self, mut surveyor: Surveyor, mut store: Store) {
         let _ = self.inputs.services.wait_for(Option::is_some).await;
         let _ = timeout(NODES_TIMEOUT, self.inputs.nodes.wait_for(Option::is_some)).await;
@@ -114,6 +115,7 @@ impl Task {
             self.survey(&mut surveyor, &mut store).await;
 
             let ended = Instant::now();
+            // Each change may bring the next survey forward.
             loop {
                 let due = self.pause().map(|pause| ended + pause);
                 tokio::select! {
@@ -125,6 +127,7 @@ impl Task {
         }
     }
 
+    /// Runs one survey, records its result for the other agents, and filters the Services again.
     async fn survey(&mut self, surveyor: &mut Surveyor, store: &mut Store) {
         let checked = self.filter.unchecked.clone();
         let mut cluster = Cluster {
@@ -259,6 +262,7 @@ impl Task {
         self.has_failed_to_record = result.is_err();
     }
 
+    /// Saves the load balancers for a restart, and publishes the Services that remain beside them.
     fn set_rivals(&mut self, rivals: Presences) {
         log_changes(&self.filter.rivals, &rivals);
 

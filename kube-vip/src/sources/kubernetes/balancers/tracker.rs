@@ -43,6 +43,8 @@ impl Record {
         Self(entries.map(|entry| (entry.balancer.clone(), entry)).collect())
     }
 
+    /// Applies `edits` to the record in `annotations`, and counts a sighting for each entry that is
+    /// written.
     pub(super) fn edit(annotations: &mut BTreeMap<String, String>, edits: &[Edit]) {
         let Self(mut entries) = Self::parse(annotations);
         for (balancer, presence) in edits {
@@ -111,7 +113,8 @@ impl Tracker {
         self.record = record;
     }
 
-    /// Applies a survey's result. A load balancer for which `is_kept` holds is never forgotten.
+    /// Applies a survey's result, and returns the changes to the record. A load balancer for which
+    /// `is_kept` holds is never forgotten.
     pub(super) fn update(
         &mut self,
         rivals: Presences,
@@ -134,6 +137,7 @@ impl Tracker {
             }
         }
 
+        // A load balancer that misses two checks counts as stopped, and is later forgotten.
         self.known.retain(|balancer, known| {
             if self.suspected.contains_key(balancer) {
                 return true;
@@ -153,6 +157,7 @@ impl Tracker {
         edits
     }
 
+    /// Marks a load balancer as seen at `now`, keeping what earlier sightings showed it to take.
     fn confirm(&mut self, balancer: Balancer, mut presence: Presence, now: Instant) -> &mut Known {
         let mut recorded = None;
         if let Some(old) = self.known.remove(&balancer) {

@@ -82,6 +82,8 @@ impl<'a> Checker<'a> {
         }
     }
 
+    /// Checks each Service of these agents. One that is refused because of an edit is checked again
+    /// without that edit.
     pub(super) fn check_all<'s>(&mut self, services: &'s Services, slices: &Slices) -> Checked<'s> {
         let AdmissionInputs { rules, names, pools, .. } = *self.inputs;
 
@@ -141,6 +143,8 @@ impl<'a> Checker<'a> {
         Ok((service, vips))
     }
 
+    /// Fails unless the Service may use all `addresses`. Returns whether they are virtual or a
+    /// node's own.
     fn check_addresses(
         &self,
         namespace: &str,

@@ -136,7 +136,8 @@ async fn poll_control_planes(server: &Access, namespace: &str, part: &Part<Contr
     }
 }
 
-/// Begins with the first evaluation that names a Lease. Until then, the restored owners stay.
+/// Keeps the owners of the `named` Leases current in `part`. The restored owners stay until an
+/// evaluation first names a Lease.
 async fn poll_owners(
     server: &Access,
     mut named: watch::Receiver<BTreeSet<LeaseName>>,
@@ -155,8 +156,8 @@ async fn poll_owners(
         let mut owners = lease_owners(part.get());
         owners.retain(|lease, _| leases.contains(lease));
 
-        let is_known = leases.iter().all(|lease| owners.contains_key(lease));
-        if !is_known || due.is_none_or(|due| due <= Instant::now()) {
+        let are_all_known = leases.iter().all(|lease| owners.contains_key(lease));
+        if !are_all_known || due.is_none_or(|due| due <= Instant::now()) {
             due = refresh_owners(server, leases, &mut owners, nodes).await;
         }
 

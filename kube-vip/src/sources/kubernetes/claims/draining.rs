@@ -89,6 +89,7 @@ impl Draining {
             record.selector_edited = Some(now);
         }
 
+        // Endpoints that vanish with an edited or empty selector may leave their Pods running.
         if endpoints == Endpoints::Serving {
             record.is_deselected = false;
         } else {
@@ -96,6 +97,7 @@ impl Draining {
             record.is_deselected |= was_edited || service.selector.is_empty();
         }
 
+        // Otherwise the Pods were deleted, and are gone after the grace period.
         if endpoints == Endpoints::None && !record.is_deselected {
             record.expires.get_or_insert(now + GRACE_PERIOD);
         } else {

@@ -52,8 +52,8 @@ impl<'a> ConflictCheck<'a> {
         }
     }
 
-    /// Returns the Service without the addresses that are still being probed. Fails if one is in use or all are
-    /// pending.
+    /// Removes the addresses that are still being probed from `vips` and from the returned Service.
+    /// Fails if one is in use or all are pending.
     pub(super) fn check(
         &mut self,
         service: &Arc<Service>,

@@ -45,6 +45,7 @@ pub(super) fn check(
     }
 
     match lease_owners.get(&lease) {
+        // The lookup has found no other owner.
         Some(None) => Ok(()),
         Some(Some(owner)) => Err(refused(&lease, owner)),
         None => {

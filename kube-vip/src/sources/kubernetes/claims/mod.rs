@@ -247,6 +247,7 @@ impl Claims {
         let Checked { mut requests, refused, reverted_edits } = checker.check_all(services, slices);
 
         let Checker { interfaces, named_leases, mut conflicts, .. } = checker;
+        // A partial run must not cancel the probes and Lease lookups of the other Services.
         match only {
             Some(addresses) => conflicts.retain_probes(&self.probe_targets.borrow(), addresses),
             None => send_if_changed(&self.leases, named_leases),

@@ -25,6 +25,10 @@ use crate::text::quote;
 
 /// kube-keepalived-vip's `persistence_timeout`.
 const AFFINITY_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The VRRP priority of the first member.
+const BASE_PRIORITY: usize = 100;
+/// VRRP reserves 255 for the router that owns the addresses.
+const MAX_PRIORITY: usize = 254;
 
 pub(super) struct Objects<'a> {
     pub(super) entries: Option<&'a Entries>,
@@ -142,8 +146,10 @@ impl Evaluator {
         (services, slices)
     }
 
-    /// Matches kube-keepalived-vip's instance, so that both can run during a rolling update.
+    /// Builds the VRRP group like kube-keepalived-vip's instance, so that both can run during a
+    /// rolling update.
     fn group(&self, config: &Config, objects: &Objects<'_>) -> Group {
+        // A node's priority follows from its rank among the addresses, sorted as text.
         let mut members: Vec<IpAddr> = objects.member_addresses().filter(IpAddr::is_ipv4).collect();
         members.sort_by_cached_key(ToString::to_string);
 
@@ -153,7 +159,7 @@ impl Evaluator {
         Group {
             name: "vips".to_owned(),
             version: Version::V3,
-            priority: (100 + rank).min(254) as u8,
+            priority: (BASE_PRIORITY + rank).min(MAX_PRIORITY) as u8,
             preempt_delay: None,
             peers: if self.options.unicast { members } else { Vec::new() },
             ..Group::new(self.options.vrid, config.vips.addresses().copied().collect())

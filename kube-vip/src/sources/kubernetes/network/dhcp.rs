@@ -104,6 +104,7 @@ impl<'a> Clients<'a> {
         let mut leased = Vec::new();
         let mut first_error = None;
         for address in requested {
+            // Only `0.0.0.0` and `::` stand for a lease.
             if !address.is_unspecified() {
                 addresses.push(address);
                 continue;
@@ -142,7 +143,7 @@ impl<'a> Clients<'a> {
         macvlan: &Macvlan,
         mut leased: Vec<IpAddr>,
     ) {
-        // The hint of an IP version that has no lease yet must survive.
+        // Keep one address per IP version: the lease, or else the hint, which must survive.
         leased.extend(&request.hints);
         leased.sort_by_key(IpAddr::is_ipv6);
         leased.dedup_by_key(|address| address.is_ipv6());
@@ -155,6 +156,8 @@ impl<'a> Clients<'a> {
         self.annotations.insert(name.clone(), annotations);
     }
 
+    /// The group for the Service's macvlan or DNS name. The first Service that uses it creates it
+    /// and claims its identity.
     fn get_or_add_group(
         &mut self,
         name: &Name,
@@ -193,6 +196,8 @@ impl<'a> Clients<'a> {
         Ok(group)
     }
 
+    /// Reserves a DHCP identity with the requested MAC address, or else the first free generated
+    /// one.
     fn claim_identity(
         &mut self,
         name: &Name,
@@ -321,12 +326,14 @@ impl<'a> Clients<'a> {
             return None;
         }
 
-        let shared_by = if client.macvlan.is_some() { "macvlanName" } else { "loadbalancerIPs" };
-        let group = service.annotations.get(shared_by);
+        // The address is inherited only if all its other users belong to the same group.
+        let group_annotation =
+            if client.macvlan.is_some() { "macvlanName" } else { "loadbalancerIPs" };
+        let group = service.annotations.get(group_annotation);
 
         let published = self.published.get_or_init(|| by_status_address(self.all));
         for user in published.get(&address)? {
-            let is_in_group = group.is_some() && user.annotations.get(shared_by) == group;
+            let is_in_group = group.is_some() && user.annotations.get(group_annotation) == group;
             if user.uid != service.uid && !is_in_group {
                 return None;
             }
@@ -410,6 +417,8 @@ pub(super) fn place(network: &mut Network, config: &mut Config, leases: &[Option
             vip.interface = client.interface.clone().map(VipInterface::Named);
 
             if let Owner::Lease { name, tied } = &mut vip.owner {
+                // A shared Lease is chosen again, by MAC address. The first VIP decides for the
+                // others.
                 let candidate = if leases.contains(name) {
                     shared_lease(leases, &client.identity)
                 } else {

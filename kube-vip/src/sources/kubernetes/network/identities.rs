@@ -66,6 +66,8 @@ impl Identities {
         !self.macs.contains(&mac) && applicant.rivals().all(|rival| rival.mac != mac)
     }
 
+    /// Reserves the host name and MAC address of `identity`. Fails if either is taken or not
+    /// allowed.
     pub(super) fn claim(
         &mut self,
         identity: &Identity,

@@ -54,7 +54,8 @@ pub(super) struct Resolved {
     vlans: BTreeSet<String>,
 }
 
-/// `candidates` includes all Services that are [involved](is_involved).
+/// Rewrites the Services that use DHCP or a VLAN. `candidates` includes all that are
+/// [involved](is_involved).
 pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_>) -> Resolved {
     let mut resolved = Resolved { services: all.clone(), ..Resolved::default() };
 
@@ -66,6 +67,7 @@ pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_
     resolved.vlans = admit_vlans(&involved, context);
 
     let mut clients = Clients::new(all, context);
+    // The sort is stable, so age still decides among equals.
     involved.sort_by_cached_key(|(name, service)| clients.precedence(name, service));
     for (name, service) in involved {
         match resolved.rewrite(name, Service::clone(service), &mut clients, context) {
@@ -81,7 +83,8 @@ pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_
     resolved
 }
 
-/// Each namespace gets its first VLAN before any gets its second, and so on.
+/// Chooses the VLAN links that fit in [`MAX_VLANS`]. Each namespace gets its first before any gets
+/// its second, and so on.
 fn admit_vlans(by_age: &[(&Name, &Arc<Service>)], context: Context<'_>) -> BTreeSet<String> {
     let allowed = interfaces::allowed(context.rules, context.interface);
 
@@ -107,6 +110,8 @@ fn admit_vlans(by_age: &[(&Name, &Arc<Service>)], context: Context<'_>) -> BTree
 }
 
 impl Resolved {
+    /// Returns the Service with its VLAN as the interface and its leases as the addresses, and
+    /// registers both requests.
     fn rewrite(
         &mut self,
         name: &Name,

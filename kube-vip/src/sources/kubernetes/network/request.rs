@@ -63,14 +63,15 @@ fn address_pair<'a>(words: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>>
     Some(addresses)
 }
 
+/// Parses the Service's DHCP request; `None` if it asks for no lease.
 pub(in super::super) fn dhcp(
     name: &Name,
     service: &Service,
 ) -> Result<Option<DhcpRequest>, ServiceCondition> {
     let words: Vec<&str> = address_words(service).collect();
-    let has_name =
+    let has_ddns_name =
         service.annotations.is_on("ddns") && words.iter().any(|word| address(word).is_none());
-    if !has_name && !words.iter().copied().any(is_unspecified) {
+    if !has_ddns_name && !words.iter().copied().any(is_unspecified) {
         return Ok(None);
     }
 
@@ -78,7 +79,7 @@ pub(in super::super) fn dhcp(
     let hints = parse(service, "requestedIP", expected, |text| address_pair(words::list(text)))?;
 
     let mut request =
-        if has_name { ddns_request(&words)? } else { macvlan_request(name, service, &words)? };
+        if has_ddns_name { ddns_request(&words)? } else { macvlan_request(name, service, &words)? };
     request.hints = hints.unwrap_or_default();
     Ok(Some(request))
 }

@@ -77,6 +77,7 @@ impl Node {
         let (services, slices) = snapshot.services?;
 
         let (current_config, current_ports) = current;
+        // Only the parts of a Node that the digest covers need a full evaluation.
         if snapshot.has_changed_nodes {
             let published =
                 link_addresses::published(snapshot.nodes, &current_config.link_addresses);
@@ -88,6 +89,7 @@ impl Node {
 
         let mut catalog = self.catalog();
         let dirty_addresses = self.claims.take_dirty_addresses();
+        // If only endpoints have changed, replacing the backends may be enough.
         if dirty_addresses.is_empty()
             && scope == Scope::Reported
             && !snapshot.has_changed_nodes
@@ -102,11 +104,13 @@ impl Node {
         let published = link_addresses::published(snapshot.nodes, &current_config.link_addresses);
         let inputs = self.evaluation_inputs(snapshot, (&links, &published), &vips)?;
 
-        let (before, base) = self.feature_steps().last.take()?;
-        let delta = Delta { services: before, ..delta };
+        // The catalog sees the Services as the features have rewritten them, so it must compare
+        // with its own last input.
+        let (last_input, last_output) = self.feature_steps().last.take()?;
+        let delta = Delta { services: last_input, ..delta };
         let (mut config, ports) = self.add_services(services, &inputs, |services| {
             catalog.evaluate_incrementally(
-                &(base, current_ports.clone()),
+                &(last_output, current_ports.clone()),
                 &inputs,
                 (services, slices),
                 &delta,
@@ -247,6 +251,8 @@ impl Node {
         wanted
     }
 
+    /// Builds the whole configuration and the Service ports. `published` holds the nodes' extra
+    /// addresses from the last evaluation.
     fn config(
         &self,
         snapshot: &Snapshot<'_>,
@@ -322,6 +328,8 @@ impl Node {
         Some(format!("cp_preferred_node is {name}, but no such Node has joined; check the name"))
     }
 
+    /// Adds the settings that Services need. The map sizes and the formerly owned addresses are
+    /// determined only once.
     fn prepare_for_services(&self, config: &mut Config, snapshot: &Snapshot<'_>) {
         services::prepare(config);
         config.mirror = self.mirror();
@@ -368,6 +376,8 @@ impl Node {
         })
     }
 
+    /// Adds what every evaluation ends with: IPv6 support, DDNS clients, uplinks and the peers'
+    /// on-link addresses.
     fn complete(
         &self,
         config: &mut Config,

@@ -89,6 +89,7 @@ pub async fn follow_with_dhcp(
     Ok((source, watches))
 }
 
+/// Like [`follow`], with the data that optional features pass through `publisher`.
 pub(crate) async fn follow_with_features(
     mut manager: Manager,
     options: &ManagerOptions,
@@ -130,6 +131,8 @@ pub(crate) async fn follow_with_features(
     let tunnels = node.wait_for_inputs(&mut cluster).await;
 
     node.choose_leases(*cluster.taken_leases.borrow_and_update());
+    // The first evaluation covers all changes so far. It also requests probes and Lease lookups,
+    // and is repeated with their results.
     node.links.mark_unchanged();
     node.claims.mark_seen();
     let mut current = node.evaluate(&mut cluster, &BTreeMap::new())?;
@@ -139,13 +142,13 @@ pub(crate) async fn follow_with_features(
     let (config, ports) = current.clone();
 
     let watches = node.shared_watches(&cluster, &config);
-    let pools =
+    let pool_watches =
         PoolWatches { policy: cluster.pools.clone(), taken_leases: cluster.taken_leases.clone() };
     let (sender, changes) = mpsc::channel(1);
     tokio::spawn(node.follow(current, cluster, tunnels, sender));
 
     let source = Source { name: NAME.to_owned(), config, ports, changes };
-    Ok((source, watches, pools))
+    Ok((source, watches, pool_watches))
 }
 
 fn lease_namespace(manager: &Manager) -> Option<String> {
@@ -313,6 +316,7 @@ impl Node {
                 Ok(()) = links.changed() => Scope::All,
                 Ok(()) = taken_leases.changed() => Scope::All,
                 Ok(()) = feature_data.changed() => {
+                    // With DDNS, the DHCP leases determine the control plane's VIPs.
                     let old = std::mem::replace(&mut ddns_bindings, self.ddns_bindings());
                     if old == ddns_bindings { Scope::Features } else { Scope::All }
                 }

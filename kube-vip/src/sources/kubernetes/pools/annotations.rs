@@ -13,6 +13,9 @@ pub(in super::super) fn selects_nodes(service: &Service) -> bool {
         .any(|name| text(service, name).is_some())
 }
 
+/// Reads the Service's node annotations. An invalid preference or failback time only adds a
+/// warning.
+///
 /// # Errors
 /// `nodes` is invalid. Ignoring it would announce the address from nodes that it was meant to exclude.
 pub(in super::super) fn node_rule(

@@ -19,6 +19,8 @@ pub(super) fn allowed<'a>(advertisements: &[&'a Advertisement]) -> Vec<&'a Strin
     advertisements.iter().flat_map(|advertisement| &advertisement.interfaces).collect()
 }
 
+/// Sets the interface of `exposure` to one of `allowed`, or to any if that is empty.
+///
 /// An allowed interface that was asked for stays. Otherwise it is the one in the address's subnet, else the first.
 /// The pool's other interfaces then answer too.
 pub(super) fn choose(

@@ -151,6 +151,8 @@ impl<'a> Pools<'a> {
         Err(ServiceCondition::new("AddressRefused", text))
     }
 
+    /// Decides how a Service's address is announced, from its pool and the Service's node rules.
+    ///
     /// # Errors
     /// No node announces the address.
     pub(super) fn expose(
@@ -188,6 +190,8 @@ impl<'a> Pools<'a> {
             && !self.policy.has_lost_pools()
     }
 
+    /// Sets the method, election, routes, interface and Lease of `exposure` from the advertisements
+    /// and the Service's annotations.
     fn apply_advertisements(
         self,
         exposure: &mut Exposure,
@@ -198,13 +202,13 @@ impl<'a> Pools<'a> {
             exposure.announce = self.method(first);
         }
 
-        let own = annotations::node_rule(advertised.service, &mut exposure.warnings)?;
-        let mut nodes = node_rule(advertised.primary(), &own);
+        let service_rule = annotations::node_rule(advertised.service, &mut exposure.warnings)?;
+        let mut nodes = node_rule(advertised.primary(), &service_rule);
         self.check_node_rule(&nodes, &mut exposure.warnings)?;
         exposure.is_elected = self.needs_election(advertised, &nodes, exposure.announce);
 
         if advertised.is_routed() {
-            self.add_routes(exposure, advertised, &own, &nodes, config);
+            self.add_routes(exposure, advertised, &service_rule, &nodes, config);
             advertised.prefer_routing_nodes(&mut nodes, &exposure.routing_nodes);
         }
         if advertised.pool.is_some() && advertised.is_on_link() {
@@ -215,7 +219,7 @@ impl<'a> Pools<'a> {
         }
 
         // Without preferred nodes `failback-seconds` has no effect, and is no reason to move to another Lease.
-        if own.failback.is_some() && nodes.preferred.is_empty() {
+        if service_rule.failback.is_some() && nodes.preferred.is_empty() {
             nodes.failback = None;
         }
 
@@ -457,6 +461,7 @@ impl<'a> Pools<'a> {
         }
     }
 
+    /// Fails while MetalLB's speakers still announce the address, to avoid announcing it twice.
     fn defer_to_speakers(self, exposure: &Exposure) -> Result<(), ServiceCondition> {
         let Some(metallb) = &self.policy.metallb else { return Ok(()) };
         let is_held = match exposure.announce {

@@ -162,6 +162,7 @@ pub(super) fn add(
     local.retain(|advertisement| selects(policy, &advertisement.nodes, node));
     let is_unfit = is_metallb && (pools.lacks_network || is_excluded(policy, node));
     if local.is_empty() || is_unfit || !selects(policy, nodes, node) {
+        // An empty list means that this node announces no route.
         exposure.rule.routes = Some(Vec::new());
         return;
     }
@@ -182,6 +183,7 @@ pub(super) fn add(
         }
     }
 
+    // `None` stands for the usual case: a plain host route to every router.
     let is_usual = exposure.announce == Announce::Routers
         && routes.len() == peerings.len().max(1)
         && routes.iter().all(|route| route.attributes == Attributes::default());
@@ -226,6 +228,7 @@ fn prefixes<'a>(
         *merged = merged.over(&own);
     }
 
+    // The key `None` has collected the oversized aggregates.
     if let Some(attributes) = all.remove(&None) {
         let confined = Attributes { communities: vec![NO_EXPORT], ..Attributes::default() };
         all.entry(Some(address.into())).or_insert(attributes.over(&confined));

@@ -262,6 +262,7 @@ impl<'a, 'c> Builder<'a, 'c> {
         self.evaluated.push(Arc::clone(&evaluated));
 
         let depends_on_pods = std::mem::take(&mut self.depends_on_pods);
+        // The same inputs have given the same load balancers, so the entry can stay.
         if up_to_date.is_some() && all_ptr_eq(old_balancers, &balancers) && !depends_on_pods {
             return None;
         }

@@ -15,6 +15,7 @@ use crate::config::{AddressRule, Announce, Holding, Owner, Reach, ServiceConditi
 pub(super) type Exposures = Vec<(IpAddr, Exposure)>;
 
 impl Builder<'_, '_> {
+    /// How each of the Service's addresses is announced. Fails if one cannot be.
     pub(super) fn exposures(
         &self,
         name: &Name,
@@ -39,6 +40,8 @@ impl Builder<'_, '_> {
         Ok(exposures)
     }
 
+    /// The warning for a Service whose rule for `address` is ignored, because an older Service
+    /// shares that address.
     fn overridden_rule_condition(
         &self,
         address: IpAddr,
@@ -46,7 +49,8 @@ impl Builder<'_, '_> {
     ) -> Option<ServiceCondition> {
         let applied = self.address_rules.get(&address).map(Arc::as_ref);
         let differs = exposure.rule != AddressRule::default() && applied != Some(&exposure.rule);
-        if !differs || !self.vips.contains_key(&address) {
+        let is_overridden = differs && self.vips.contains_key(&address);
+        if !is_overridden {
             return None;
         }
 
@@ -89,6 +93,7 @@ impl Builder<'_, '_> {
                 None => self.register_address(address, service, exposure),
             };
 
+            // A shared address keeps its first Lease, to which this Service's own is tied.
             if let Owner::Lease { name, tied } = &mut vip.owner
                 && *name != own
                 && vip.of_service

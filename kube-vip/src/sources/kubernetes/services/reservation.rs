@@ -41,7 +41,8 @@ impl<'a> Builder<'a, '_> {
         self.taken.len() - self.excess_ports
     }
 
-    /// Returns the Service's load balancers. Those that equal one of `before` share it.
+    /// Takes the Service's free ports, and returns their load balancers. One that equals an entry
+    /// of `before` reuses its `Arc`.
     pub(super) fn reserve_ports(
         &mut self,
         evaluated: &mut config::Service,
@@ -74,6 +75,8 @@ impl<'a> Builder<'a, '_> {
         Ok(balancers)
     }
 
+    /// The Service's ports with the addresses on which they are free. Conflicts are added to
+    /// `conditions`.
     fn free_ports<'r>(
         &self,
         request: &Request<'_, 'r>,
@@ -167,6 +170,7 @@ impl<'a> Builder<'a, '_> {
         Ok(())
     }
 
+    /// The Service's Maglev table size, or the default if the extra slots do not fit.
     fn table_size(
         &mut self,
         service: &Service,
@@ -191,6 +195,8 @@ impl<'a> Builder<'a, '_> {
             && self.excess_ports + frontend_count(free) <= MAX_EXCESS_PORTS
     }
 
+    /// Placeholder load balancers for a Service that is left to the service proxy.
+    ///
     /// One port of each address stands for all, so that elections and routes still follow the Service's Pods.
     fn without_frontends(
         &self,

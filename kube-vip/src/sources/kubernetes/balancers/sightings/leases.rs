@@ -46,12 +46,14 @@ impl Scene<'_> {
             return None;
         }
 
+        // The Lease of a single Service shows who serves that Service, but no class.
         if let Some(service) = self.service_with_lease(name) {
             let is_own = self.registered_lease(service).is_some();
             let writer = self.identity.foreign_writer(service).filter(Balancer::is_kube_vip)?;
             return (!is_own && !lease.snapshot.is_legacy).then(|| (writer, BTreeSet::new()));
         }
 
+        // Any other Lease counts only if it is named after an installation.
         let balancer = installation_with_lease(&name.name)?;
         if balancer == self.identity.balancer() && self.is_near(name) {
             return None;
@@ -104,16 +106,19 @@ impl Scene<'_> {
 
         let mut classes = BTreeSet::new();
         for service in candidates {
-            let is_own = self.registered_lease(service).is_some_and(|own| own != name)
+            let is_held_by_us = self.registered_lease(service).is_some_and(|own| own != name)
                 && self.holds(service);
             let is_own_status =
                 self.identity.is_named() && self.identity.foreign_writer(service).is_none();
-            if service.annotations.get("vipHost") == Some(holder) && !is_own && !is_own_status {
+            if service.annotations.get("vipHost") == Some(holder)
+                && !is_held_by_us
+                && !is_own_status
+            {
                 classes.insert(class_of(service).to_owned());
             }
         }
 
-        // Nothing suggests that it has a class of its own.
+        // Without a sign of a class of its own, the holder takes both default classes.
         let defaults = BTreeSet::from([NO_CLASS, KUBE_VIP_CLASS].map(str::to_owned));
         if classes.is_subset(&defaults) {
             return defaults;

@@ -93,9 +93,9 @@ impl<'a> Scene<'a> {
             }
         }
 
-        let writers = self.foreign_services();
+        let services_by_writer = self.foreign_services();
         found.retain(|balancer, presence| {
-            writers.contains_key(balancer) || self.is_rival(balancer, presence)
+            services_by_writer.contains_key(balancer) || self.is_rival(balancer, presence)
         });
         found
     }
@@ -168,6 +168,7 @@ impl<'a> Scene<'a> {
         self.competes(go) || has_common_service
     }
 
+    /// The other load balancers that live Leases and Pods reveal.
     fn seen_in_api(&self) -> Presences {
         let mut found = Presences::new();
         for (name, lease, state) in self.live_leases() {

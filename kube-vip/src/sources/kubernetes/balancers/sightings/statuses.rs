@@ -39,6 +39,8 @@ impl Scene<'_> {
         addresses
     }
 
+    /// Judges from the probes of its Services' addresses whether `balancer` runs. Returns its state
+    /// and the evidence, or `None` without a sign of life.
     pub(super) fn seen_on_link(
         &self,
         balancer: &Balancer,
@@ -53,8 +55,8 @@ impl Scene<'_> {
         let answers = addresses
             .iter()
             .filter_map(|address| Some((*self.survey.answers.get(address)?, address)));
-        let best = answers.max();
-        if let Some((State::Running, address)) = best {
+        let strongest_answer = answers.max();
+        if let Some((State::Running, address)) = strongest_answer {
             return Some((State::Running, format!("it answers for {address}")));
         }
 
@@ -70,7 +72,7 @@ impl Scene<'_> {
         let has_only_dns_name = in_status(service).next().is_none();
         let is_unverifiable =
             !addresses.is_empty() || has_only_dns_name || *balancer == Balancer::Servicelb;
-        let state = match best {
+        let state = match strongest_answer {
             Some((State::Suspected, _)) => State::Suspected,
             None if is_unverifiable && self.presumes(balancer) => State::Running,
             _ => return None,

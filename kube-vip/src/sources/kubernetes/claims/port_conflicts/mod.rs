@@ -199,6 +199,8 @@ impl<'a> Contest<'a, '_> {
             .filter(|reservation| reservation.uid == request.service.uid)
     }
 
+    /// The rivals that must give up the port now. `holder` is the Service that serves or has
+    /// reserved it.
     fn losses(&self, holder: Option<usize>) -> Vec<Loss<'a>> {
         let winner = self.winner(holder);
 
@@ -221,7 +223,9 @@ impl<'a> Contest<'a, '_> {
         losses
     }
 
-    /// The Service that gets the port.
+    /// The Service that gets the port: the oldest that neither waits for endpoints nor loses to
+    /// `holder`. Failing that, it is the holder, then the oldest with the port in its status, then
+    /// the oldest.
     fn winner(&self, holder: Option<usize>) -> usize {
         for &index in &self.rivals {
             let loses = holder.is_some_and(|holder| self.loses_to(index, holder));
@@ -269,6 +273,7 @@ pub(super) fn update_reservations(
 
     for Change { key: name, old, new } in served.changes(current) {
         let waiting = new.filter(|service| lacks_endpoints(service));
+        // The previous version matters only if that same Service is waiting now.
         let old = old.filter(|old| waiting.is_some_and(|new| new.uid == old.uid));
         let is_still_waiting = old.is_some_and(|service| lacks_endpoints(service));
         if is_still_waiting {
