@@ -108,6 +108,7 @@ fn may_answer(link: &Link, uplinks: &[&Link]) -> bool {
 pub fn follow(mut asked: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet<String>> {
     let (found, receiver) = watch::channel(BTreeSet::new());
     tokio::spawn(async move {
+        // New inputs cancel the probes in progress.
         let mut is_open = asked.changed().await.is_ok();
         while is_open {
             let inputs = asked.borrow_and_update().clone();
@@ -120,6 +121,7 @@ pub fn follow(mut asked: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet
     receiver
 }
 
+/// Probes after each of [`PAUSES`], and adds the interfaces that answer to `found`.
 async fn probe(inputs: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
     for pause in PAUSES {
         sleep(Duration::from_secs(pause)).await;
@@ -132,6 +134,7 @@ async fn probe(inputs: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
 
         responders.extend(inputs.parents.iter().cloned());
         found.send_if_modified(|before| {
+            // The mitigation silences an interface, so it stays listed while it is a candidate.
             responders
                 .extend(before.iter().filter(|name| inputs.others.contains_key(*name)).cloned());
             let has_changed = *before != responders;

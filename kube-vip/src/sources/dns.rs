@@ -84,6 +84,7 @@ impl Resolvers {
             task.abort();
         }
 
+        // Receivers are not notified here, but by the lookups.
         self.names.send_if_modified(|names| {
             names.retain(|name, _| wanted.contains_key(name));
             for name in wanted.keys() {
@@ -128,6 +129,8 @@ impl Drop for Resolvers {
     }
 }
 
+/// Resolves `name` periodically and publishes the result. Each lookup holds a permit from every
+/// semaphore in `slots`.
 async fn poll_name(
     name: String,
     mode: DnsMode,

@@ -53,6 +53,8 @@ enum Notification {
     Refusal,
 }
 
+/// Decodes a ring buffer record. `None` if it is invalid or unknown, or only needs logging, which
+/// happens here.
 fn decode(record: &[u8]) -> Option<Notification> {
     let event = event(record)?;
     let by = match event.kind {
@@ -65,6 +67,7 @@ fn decode(record: &[u8]) -> Option<Notification> {
         CLIENT_ELSEWHERE => return Some(Notification::ClientMoved(event.address.to_ip())),
         REFUSAL_WITHHELD => return Some(Notification::Refusal),
         kind if kind & LOG_LINE != 0 => {
+            // The bits beside the flag hold the reason.
             let reason = kind ^ LOG_LINE;
             let mac = Mac(event.mac.octets);
             info!(target: "kube_vip_ebpf::log", "reason {reason} from {mac} on interface {}", event.ifindex);

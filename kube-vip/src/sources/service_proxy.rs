@@ -51,6 +51,7 @@ async fn detect(server: &Access, saved: &Part<bool>) {
             saved.set(true);
             return;
         }
+        // A negative result is saved only once the API server has been asked for its cluster IP.
         if api.is_some() {
             saved.set(false);
         }

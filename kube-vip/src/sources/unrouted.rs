@@ -64,6 +64,7 @@ pub(crate) async fn follow() -> Result<watch::Receiver<Unrouted>, NetlinkError> 
     tokio::spawn(async move {
         while !sender.is_closed() {
             sleep(pause).await;
+            // Wait for any event. One reading covers all that are queued.
             drop(timeout(RESYNC_INTERVAL, events.next()).await);
             while events.try_next().is_some() {}
 
@@ -82,7 +83,7 @@ async fn publish(sender: &watch::Sender<Unrouted>) -> Duration {
     MIN_PAUSE.max(cost * PAUSE_FACTOR)
 }
 
-/// Blocks.
+/// Lists the routes of both IP versions, and finds their gaps and bans. Blocks.
 fn read() -> Unrouted {
     let mut unrouted = Unrouted::default();
     for (family, any) in [
@@ -106,13 +107,15 @@ fn read() -> Unrouted {
     unrouted
 }
 
-/// `any` is the unspecified address of the route's IP version.
+/// Parses a route message; `None` if the route is irrelevant. `any` is the unspecified address of
+/// its IP version.
 fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
     let mut header = NetlinkHeader::default();
     header.message_type = libc::RTM_NEWROUTE;
     let Ok(RouteNetlinkMessage::NewRoute(route)) =
         RouteNetlinkMessage::deserialize(&header, payload)
     else {
+        // A route that cannot be parsed may lead anywhere, so it counts as a default route.
         return Some(Route { destination: IpNet::new_assert(any, 0), covers: true, is_ban: false });
     };
 
@@ -151,7 +154,8 @@ fn gaps(all: IpNet, routes: &[Route]) -> Vec<IpNet> {
     gaps
 }
 
-/// `is_routed` is what less specific routes say about the network.
+/// Adds the unrouted parts of `network` to `gaps`, halving it until each part is uniform.
+/// `is_routed` is what less specific routes say about it.
 fn add_gaps(network: IpNet, routes: &[Route], mut is_routed: bool, gaps: &mut Vec<IpNet>) {
     let inside = routes.iter().filter(|route| network.contains(&route.destination));
     let (own, smaller): (Vec<Route>, Vec<Route>) =

@@ -63,6 +63,7 @@ impl Incumbents {
         self.vacated.retain(|_, at| now - *at < WATCH_TIME);
 
         let Some(latest) = self.vacated.values().max() else { return BTreeSet::new() };
+        // The longer ago the last host left, the rarer the probes.
         let interval = ((now - *latest) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL);
         if self.last_check.is_some_and(|last| now < last + interval) {
             return BTreeSet::new();

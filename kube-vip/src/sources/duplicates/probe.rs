@@ -46,8 +46,9 @@ pub(crate) async fn find_in_use(
 
             found.retain(|address, mac| {
                 let is_proxy = sample_macs.iter().filter(|other| *other == mac).count() > 1;
-                let is_ignored = node_macs.contains(mac) || is_proxy;
-                addresses.get(address) != Some(&segment) || !is_ignored
+                let is_on_segment = addresses.get(address) == Some(&segment);
+                let is_ignored = is_on_segment && (node_macs.contains(mac) || is_proxy);
+                !is_ignored
             });
         }
         Ok(found)
@@ -85,7 +86,7 @@ pub(crate) fn probe_all(
         return Ok(BTreeMap::new());
     }
 
-    let own: BTreeSet<Mac> = addresses.values().map(|segment| segment.mac).collect();
+    let own_macs: BTreeSet<Mac> = addresses.values().map(|segment| segment.mac).collect();
     let mut prober = Prober::open()?;
     let mut found = BTreeMap::new();
 
@@ -105,7 +106,7 @@ pub(crate) fn probe_all(
         }
 
         prober.listen(PERIOD, |Reply { address, mac, .. }| {
-            if addresses.contains_key(&address) && !own.contains(&mac) {
+            if addresses.contains_key(&address) && !own_macs.contains(&mac) {
                 found.insert(address, mac);
             }
         })?;

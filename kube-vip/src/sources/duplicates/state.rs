@@ -33,6 +33,7 @@ impl ProbeHistory {
     /// Records a probe result and schedules the next probe.
     pub(super) fn record_probe(&mut self, answer: ProbeResult, now: Instant) {
         if answer == ProbeResult::Nobody {
+            // A host may return until it has been silent for as long as it was seen.
             let may_return = self
                 .replies
                 .is_some_and(|(since, last)| now - last < (last - since).min(MAX_SILENCE));
@@ -45,6 +46,7 @@ impl ProbeHistory {
             self.answer = answer;
         }
 
+        // The longer the address has been in use, the rarer the probes.
         let since = self.replies.map_or(now, |(since, _)| since);
         self.due = Some(now + ((now - since) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL));
     }

@@ -40,6 +40,7 @@ struct Resolver {
     saved: StateFile,
 }
 
+/// Wraps `source`, so that its configurations include the backends that are given by DNS name.
 pub(crate) async fn resolve_names(source: Source) -> Source {
     let saved = StateFile::new(&run_dir(), &source.config.instance, "names", "");
     let (addresses, _age) = saved.read().unwrap_or_default();
@@ -72,7 +73,7 @@ impl Resolver {
         let mut file_error = None;
 
         loop {
-            let is_changed = tokio::select! {
+            let must_publish = tokio::select! {
                 change = changes.recv() => {
                     let change = change?;
                     file_error = change.as_ref().err().cloned();
@@ -89,7 +90,7 @@ impl Resolver {
                 }
                 Some(Ok((name, result))) = self.lookups.join_next() => self.record(name, result),
             };
-            if !is_changed {
+            if !must_publish {
                 continue;
             }
 
@@ -120,6 +121,7 @@ impl Resolver {
         }
     }
 
+    /// Starts the lookups, and waits up to [`FIRST_TIMEOUT`] for the names that have no result yet.
     async fn await_new_names(&mut self) {
         self.start_lookups();
         let all = async {
@@ -139,7 +141,8 @@ impl Resolver {
             .any(|name| !self.addresses.contains_key(name) && !self.errors.contains_key(name))
     }
 
-    /// Returns whether the result differs from the last one.
+    /// Stores a lookup's result. Returns whether the addresses have changed, or the name has begun
+    /// or ceased to fail.
     fn record(&mut self, name: String, result: Result<Addresses, String>) -> bool {
         self.running.remove(&name);
         let new = match result {
@@ -161,6 +164,8 @@ impl Resolver {
         true
     }
 
+    /// The loaded configuration with the resolved backends, and a notice for each name whose lookup
+    /// fails.
     async fn config(&self) -> Config {
         let mut config = self.written.clone();
         let mut own = config.local_peer.addresses.clone();
@@ -188,6 +193,8 @@ impl Resolver {
     }
 }
 
+/// Adds a backend to the balancers for each usable address of their DNS names.
+///
 /// `own` stands in for loopback, which the kernel cannot balance to: Debian resolves a host's own name to 127.0.1.1.
 fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, own: &[IpAddr]) {
     let is_usable = |address: &IpAddr| {
@@ -216,6 +223,7 @@ fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, ow
                 }
             });
             let mut found = Vec::from_iter(found.copied().filter(is_usable).take(MAX_ADDRESSES));
+            // A dual-stack host would otherwise become two backends.
             if !needs_ipv6 && found.iter().any(IpAddr::is_ipv4) {
                 found.retain(IpAddr::is_ipv4);
             }

@@ -78,11 +78,13 @@ fn needs_ipv6(config: &Config) -> bool {
 pub(super) fn read_regular(path: &Path) -> std::io::Result<Vec<u8>> {
     let file = File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?;
     let kind = file.metadata()?.file_type();
+    // A directory fails below, with the system's own error.
     if !kind.is_file() && !kind.is_dir() {
         return Err(std::io::Error::other("not a regular file"));
     }
 
     let mut bytes = Vec::new();
+    // The extra byte shows that a file is too large.
     file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }

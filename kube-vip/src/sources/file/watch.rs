@@ -50,7 +50,7 @@ fn watch_every(
         return receiver;
     };
 
-    let watcher = Watcher { path, origin, seen: None, stamp: None, misses: 0 };
+    let watcher = Watcher { path, origin, seen: None, stamp: None, read_failures: 0 };
     tokio::spawn(watcher.run(interval, current, sender));
     receiver
 }
@@ -62,7 +62,7 @@ struct Watcher {
     seen: Option<Content>,
     /// The file's metadata at the last read; `None` forces a reread.
     stamp: Option<Stamp>,
-    misses: u32,
+    read_failures: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,13 +124,18 @@ impl Watcher {
         let (content, bytes) = self.read_until_stable().await;
         let is_known = self.seen.as_ref() == Some(&content);
         match &bytes {
-            Err(_) if !is_known && self.misses + 1 < MAX_READ_FAILURES && self.seen.is_some() => {
-                self.misses += 1;
+            Err(_)
+                if !is_known
+                    && self.read_failures + 1 < MAX_READ_FAILURES
+                    && self.seen.is_some() =>
+            {
+                // An editor may be about to recreate the file.
+                self.read_failures += 1;
                 return None;
             }
             Err(_) => self.stamp = None,
             Ok(_) => {
-                self.misses = 0;
+                self.read_failures = 0;
                 self.stamp = stamp.filter(|stamp| !stamp.is_fresh());
             }
         }
@@ -147,7 +152,7 @@ impl Watcher {
         parsing.await.ok()
     }
 
-    /// Reads until two reads agree.
+    /// Reads the file until two reads agree, or it has the content that was last reported.
     async fn read_until_stable(&self) -> (Content, io::Result<Vec<u8>>) {
         let mut before = None;
         loop {

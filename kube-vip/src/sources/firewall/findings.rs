@@ -13,6 +13,8 @@ use crate::view::firewall::{Action, Firewall, Rule, Sources, Stage};
 
 const MAX_WARNINGS: usize = 16;
 
+/// Finds the ports that must be left to the service proxy, and warns of the rules that miss
+/// balanced packets.
 pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryPolicy) -> Report {
     let mut report = Report::default();
     if firewall.rules.is_empty() {
@@ -22,7 +24,7 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
     // Each rule gets one warning.
     let mut unreported: Vec<_> =
         firewall.rules.iter().filter(|rule| rule.selector.has_verdict()).collect();
-    let mut explained = BTreeSet::new();
+    let mut keys_with_missed_rule = BTreeSet::new();
     for (port, frontend) in balanced.frontends.iter() {
         let uses_netfilter = balanced.by_nftables || policy.choose(port, frontend).uses_netfilter;
         let subject = Subject { port, frontend, uses_netfilter };
@@ -36,17 +38,18 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
             continue;
         }
 
-        let skips_owner =
+        let skips_netfilter_at_owner =
             policy.is_automatic_beside_proxy(frontend) && has_remote_backend(frontend);
         unreported.retain(|rule| {
             let missed = subject.blind_rule(rule).or_else(|| subject.skipped_rule(rule, policy));
             let is_missed = missed.is_some();
-            let partial = || subject.partial_rule(rule, policy).filter(|_| skips_owner);
+            let partial =
+                || subject.partial_rule(rule, policy).filter(|_| skips_netfilter_at_owner);
             let Some(warning) = missed.or_else(partial) else { return true };
 
             // A chain's first rule that sees nothing matters more than one that sees a part.
             let key = (rule.chain.to_string(), *port);
-            if is_missed && explained.insert(key.clone()) {
+            if is_missed && keys_with_missed_rule.insert(key.clone()) {
                 report.warnings.remove(&key);
             }
             if report.warnings.len() < MAX_WARNINGS {
@@ -58,6 +61,8 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
     report
 }
 
+/// Adds one warning if the route that bans `clients` misses some connections of a Service.
+///
 /// Such a route stops only the replies that leave this node. Under kube-proxy, the owner sends them all.
 pub(super) fn add_route_ban(
     report: &mut Report,
@@ -98,6 +103,8 @@ pub(crate) fn helper_reason(rule: &Rule, port: &TransportAddr) -> Option<String>
         .then(|| format!("a rule in chain `{}` gives the port a conntrack helper", rule.chain))
 }
 
+/// Why a rule in a NAT chain needs the service proxy for `port`, if it does.
+///
 /// Only the first NAT chain that translates a connection counts, and on both of our datapaths that is not this one.
 fn nat_rule_reason(rule: &Rule, port: &TransportAddr) -> Option<String> {
     let selector = &rule.selector;
@@ -123,6 +130,7 @@ struct Subject<'a> {
 }
 
 impl Subject<'_> {
+    /// Why `rule` works only if the service proxy handles this port; `None` if it works anyway.
     fn reason_for_proxy(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
         let selector = &rule.selector;
         let names_original =
@@ -150,6 +158,8 @@ impl Subject<'_> {
         nat_rule_reason(rule, self.port)
     }
 
+    /// Whether `rule` selects this port's packets by their source MAC address.
+    ///
     /// Other nodes get a client's packets from the owner's MAC address.
     fn is_selected_by_mac(&self, rule: &Rule) -> bool {
         if !rule.selector.reads_source_mac {
@@ -220,6 +230,8 @@ impl Subject<'_> {
             .then(|| partial_warning(&format!("{} sees", title(rule)), self.frontend))
     }
 
+    /// Whether `rule` is aimed at this frontend: it matches the VIP and port, and either names the
+    /// VIP alone or misses a backend.
     fn is_named_by(&self, rule: &Rule) -> bool {
         let (vip, number, protocol) = *self.port;
         if !rule.matches(self.port) {
@@ -229,7 +241,8 @@ impl Subject<'_> {
         let Some(range) = rule.selector.addresses().find(|range| range.contains(&vip)) else {
             return rule.sees_vip() && self.backends().iter().any(|backend| !rule.matches(backend));
         };
-        if range.start() == range.end() {
+        let names_only_vip = range.start() == range.end();
+        if names_only_vip {
             return true;
         }
 
@@ -263,6 +276,8 @@ fn title(rule: &Rule) -> String {
     }
 }
 
+/// Advises how to rewrite a rule so that it matches the backends. `accepts` is true for a rule that
+/// lets packets in.
 fn remedy(accepts: bool, protocol: Protocol, frontend: &Frontend) -> String {
     let local = frontend.backends.iter().find(|(_, backend)| backend.way == ForwardingPath::Here);
     let condition = match local {

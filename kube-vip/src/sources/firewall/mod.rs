@@ -143,6 +143,7 @@ async fn keep_checking(
     }
 }
 
+/// Logs the new warnings, and publishes the report if it has changed.
 fn publish(reports: &watch::Sender<Report>, found: Report) {
     reports.send_if_modified(|known| {
         for (key, warning) in &found.warnings {
@@ -150,6 +151,8 @@ fn publish(reports: &watch::Sender<Report>, found: Report) {
                 warn!("{warning}");
             }
         }
-        std::mem::replace(known, found) != *known
+        let has_changed = *known != found;
+        *known = found;
+        has_changed
     });
 }

@@ -42,12 +42,18 @@ impl Version {
     pub(super) fn read(filter: Option<&Filter>) -> Self {
         Self {
             generation: filter.and_then(|filter| filter.generation().ok()?),
-            legacy: [true, false].map(LegacyTable::list).concat(),
+            legacy: legacy_tables(),
         }
     }
 }
 
-/// Blocks.
+/// The tables of legacy iptables and ip6tables.
+fn legacy_tables() -> Vec<LegacyTable> {
+    let is_ipv4 = [true, false];
+    is_ipv4.map(LegacyTable::list).concat()
+}
+
+/// Reads the rules of nftables and of legacy iptables. Blocks.
 pub(crate) fn read() -> Result<Firewall> {
     let mut firewall = Firewall::default();
     if let Some(filter) = Filter::open_if_supported()? {
@@ -56,7 +62,7 @@ pub(crate) fn read() -> Result<Firewall> {
         }
     }
 
-    for table in [true, false].map(LegacyTable::list).concat() {
+    for table in legacy_tables() {
         add_table(&mut firewall, &read_legacy(&table)?);
     }
     Ok(firewall)
@@ -69,6 +75,7 @@ pub(crate) async fn follow_rules() -> watch::Receiver<Arc<Firewall>> {
     receiver
 }
 
+/// Publishes the rules once, and then spawns a task that keeps them current.
 pub(super) async fn publish_rules(output: watch::Sender<Arc<Firewall>>) {
     let mut reader = Reader {
         filter: Filter::open().ok(),
@@ -98,15 +105,15 @@ struct Reader {
 }
 
 impl Reader {
-    /// Returns the CPU time that it took.
+    /// Reads and publishes the rules if they may have changed. Returns the CPU time of the reading.
     async fn update(&mut self) -> Duration {
         let version = Version::read(self.filter.as_ref());
-        let is_due = !version.legacy.is_empty() && self.read_at.elapsed() >= LEGACY_INTERVAL;
-        if self.version.as_ref() == Some(&version) && !is_due {
+        let is_legacy_due = !version.legacy.is_empty() && self.read_at.elapsed() >= LEGACY_INTERVAL;
+        if self.version.as_ref() == Some(&version) && !is_legacy_due {
             return Duration::ZERO;
         }
 
-        let Ok((mut firewall, cost)) = spawn_blocking(|| timed(read_patiently)).await else {
+        let Ok((mut firewall, cost)) = spawn_blocking(|| timed(read_with_retries)).await else {
             return Duration::ZERO;
         };
         self.read_at = Instant::now();
@@ -114,6 +121,8 @@ impl Reader {
 
         let old = Arc::clone(&self.output.borrow());
         firewall.has_kube_proxy |= old.has_kube_proxy;
+        // Lost rules stay in force while the firewall may be reloading. The version then stays
+        // unset, so that the next update reads again.
         if let Some(whole) = with_lost_rules(&old, &firewall)
             && self.shrunk_at.get_or_insert(self.read_at).elapsed() < RELOAD_TIME
         {
@@ -130,7 +139,7 @@ impl Reader {
     }
 }
 
-fn read_patiently() -> Firewall {
+fn read_with_retries() -> Firewall {
     let mut unreadable = Firewall::default();
     for _ in 0..ATTEMPTS {
         match read() {
@@ -150,7 +159,8 @@ pub(super) fn with_lost_rules(old: &Firewall, new: &Firewall) -> Option<Firewall
         return Some(old.clone());
     }
 
-    // A new rule counts at once. These cannot overrule it, and their return would cut off the fast path.
+    // A new rule counts at once. Only the lost rules that need netfilter are kept: they cannot
+    // overrule it, and their return would cut off the fast path.
     let mut whole = new.clone();
     for rule in &old.rules {
         let needs_netfilter = rule.closes_forwarding() || rule.selector.reads_nat_status;

@@ -51,6 +51,8 @@ pub(super) fn is_read(table: &str, chain: &str) -> bool {
     }
 }
 
+/// Reads a table's chains. Those of kube-vip, service proxies and network plugins are left out,
+/// except for Calico's policies for hosts.
 pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Table> {
     let is_ipv4 = match listed.family {
         "ip" => Some(true),
@@ -98,6 +100,8 @@ fn read_prerouting(filter: &Filter, table: &ListedTable) -> Result<BTreeMap<Stri
     Ok(chains)
 }
 
+/// Reads the rules of one chain, or with `None` of the whole table. Fails if a set that they use
+/// cannot be listed.
 fn read_rules(
     filter: &Filter,
     table: &ListedTable,
@@ -106,10 +110,10 @@ fn read_rules(
     // A netlink socket runs one dump at a time.
     let for_sets = Filter::open()?;
     let mut sets: BTreeMap<String, Rc<ListedSet>> = BTreeMap::new();
-    let mut failure = None;
+    let mut set_error = None;
     let mut list_set = |name: &str| {
         Rc::clone(sets.entry(name.to_owned()).or_insert_with(|| {
-            let listed = for_sets.set(table, name).map_err(|error| failure = Some(error));
+            let listed = for_sets.set(table, name).map_err(|error| set_error = Some(error));
             listed.unwrap_or_default().into()
         }))
     };
@@ -123,23 +127,30 @@ fn read_rules(
         }
     })?;
 
-    match failure {
+    match set_error {
         Some(error) => Err(error.into()),
         None => Ok(chains),
     }
 }
 
-/// Hook numbers are those of `enum nf_inet_hooks` and `enum nf_dev_hooks`.
+/// Where on a packet's path a base chain sees it.
 fn stage_of(family: &str, chain: &BaseChain) -> Stage {
+    // From `enum nf_inet_hooks` and `enum nf_dev_hooks`.
+    const PREROUTING: u32 = 0;
+    const INPUT: u32 = 1;
+    const FORWARD: u32 = 2;
+    const INET_INGRESS: u32 = 5;
+    const NETDEV_INGRESS: u32 = 0;
+
     match (family, chain.hook) {
-        (_, 0) if chain.translates && chain.priority <= NAT_PRIORITY => Stage::Nat,
+        (_, PREROUTING) if chain.translates && chain.priority <= NAT_PRIORITY => Stage::Nat,
         _ if chain.translates => Stage::Other,
-        ("netdev", 0) | ("inet", 5) => Stage::BeforeNat,
+        ("netdev", NETDEV_INGRESS) | ("inet", INET_INGRESS) => Stage::BeforeNat,
         ("netdev", _) => Stage::Other,
-        (_, 0) if chain.priority <= NAT_PRIORITY => Stage::BeforeNat,
-        (_, 0) => Stage::AfterNat,
-        (_, 1) => Stage::Input,
-        (_, 2) => Stage::Forward,
+        (_, PREROUTING) if chain.priority <= NAT_PRIORITY => Stage::BeforeNat,
+        (_, PREROUTING) => Stage::AfterNat,
+        (_, INPUT) => Stage::Input,
+        (_, FORWARD) => Stage::Forward,
         _ => Stage::Other,
     }
 }

@@ -16,6 +16,7 @@ const PLUGIN_CHAINS: [&str; 4] = ["cali-", "FLANNEL", "KUBE-ROUTER", "WEAVE-NPC"
 /// `NFT_JUMP_STACK_SIZE`. Legacy iptables has no limit.
 const MAX_DEPTH: usize = 16;
 
+/// Adds the rules of `table` that may matter, starting from its base chains.
 pub(super) fn add_table(firewall: &mut Firewall, table: &Table) {
     firewall.has_kube_proxy |= table.name == "kube-proxy";
 
@@ -28,6 +29,7 @@ pub(super) fn add_table(firewall: &mut Firewall, table: &Table) {
         }
     }
 
+    // Chains that no base chain leads to are added with the default position.
     let reached: BTreeSet<_> = walk.visited.iter().map(|(name, _)| *name).collect();
     for name in table.chains.keys().filter(|name| !reached.contains(name.as_str())) {
         walk.chain(name, Position::default(), 0);
@@ -41,6 +43,8 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
+    /// Adds the rules of a chain that packets enter at `position`, and of the chains that it jumps
+    /// to.
     fn chain(&mut self, name: &'a str, mut position: Position, depth: usize) {
         let table = self.table;
         let Some(chain) = table.chains.get(name) else { return };
@@ -81,6 +85,8 @@ impl<'a> Walk<'a> {
         }
     }
 
+    /// Keeps a rule if it may matter, unless it jumps to a chain that is not read or repeats the
+    /// last rule.
     fn add_rule(&mut self, title: &Arc<str>, chain: &str, parsed: &ParsedRule, position: Position) {
         let table = &self.table.name;
         if parsed.targets.iter().any(|target| !is_read(table, target)) {
@@ -123,6 +129,7 @@ fn drops_input(rule: &Rule) -> bool {
         && !selector.names_port()
 }
 
+/// Whether a rule may affect balanced packets, or the choice of how they are delivered.
 fn may_matter(rule: &Rule) -> bool {
     let selector = &rule.selector;
     if selector.action == Action::None {

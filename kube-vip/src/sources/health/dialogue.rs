@@ -12,7 +12,7 @@ use crate::text::quote;
 /// How much of an answer is searched.
 pub(super) const MAX_BYTES: usize = 64 << 10;
 
-/// `stage` tells what a timeout has interrupted.
+/// Runs the steps in order. `stage` is set to the current expectation, for error messages.
 pub(super) async fn perform(
     stream: &mut Stream,
     steps: &[Step],
@@ -32,6 +32,8 @@ pub(super) async fn perform(
     Ok(())
 }
 
+/// Reads until `pattern` matches. A forbidden pattern must instead be absent from the first bytes
+/// that arrive.
 async fn expect(
     stream: &mut Stream,
     pattern: &Pattern,
@@ -65,7 +67,8 @@ pub(super) fn compile(pattern: &Pattern) -> io::Result<Regex> {
     pattern.compile().map_err(io::Error::other)
 }
 
-/// Also ends at [`MAX_BYTES`], and when a server that has answered closes in any way.
+/// Appends to `received` until `is_enough` holds, [`MAX_BYTES`] have arrived, or the server closes.
+/// A read error counts only if nothing has arrived.
 pub(super) async fn read_until(
     stream: &mut Stream,
     received: &mut Vec<u8>,

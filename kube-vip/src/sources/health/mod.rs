@@ -115,6 +115,7 @@ impl Checks {
             task.abort();
         }
 
+        // Receivers are not notified here, but by the tasks.
         self.healths.send_if_modified(|healths| {
             let ended =
                 Healths::from_iter(healths.extract_if(.., |check, _| !wanted.contains(check)));
@@ -160,6 +161,8 @@ impl<'a> History<'a> {
         history
     }
 
+    /// The state in which a new check starts: that of the check it replaces, or else the previous
+    /// agent's verdict.
     fn initial_health(&self, check: &Check, now: Instant) -> Health {
         let question = check.question();
         if let Some(health) = self.ended.get(&question) {
@@ -176,6 +179,7 @@ impl<'a> History<'a> {
             Some(Some(error)) => {
                 Health { up: false, sure: true, error: Some(error.clone()), ..unknown }
             }
+            // A saved verdict without an error means that the backend was up.
             Some(None) => Health { sure: true, ..unknown },
             // A backend whose check is edited stays in use until the first result, unless some old check failed it.
             None => Health { up: self.was_up.get(&check.backend) == Some(&true), ..unknown },

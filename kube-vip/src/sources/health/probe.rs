@@ -110,6 +110,7 @@ impl Prober {
         }
     }
 
+    /// Runs a probe over the network, within the check's timeout.
     async fn probe_server(&mut self) -> Outcome {
         let tls = match self.tls.as_mut().map(tls::Settings::get).transpose() {
             Ok(config) => config.map(|config| Tls::new(&self.check, config)),
@@ -130,6 +131,7 @@ impl Prober {
 
         match result {
             Ok(Ok(())) => Outcome::Passed,
+            // A refusal is conclusive even if this host was starved of CPU.
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 self.failure(&progress, &error)
             }
@@ -149,12 +151,18 @@ impl Prober {
             let skips_tls = self.tls_choice.as_ref().is_some_and(|choice| !choice.uses_tls());
             let result = self.attempt(if skips_tls { None } else { tls }, progress).await;
 
-            if !self.tls_choice.as_mut().is_some_and(|choice| choice.record(&result)) {
+            let should_retry = match &mut self.tls_choice {
+                Some(choice) => choice.record(&result),
+                None => false,
+            };
+            if !should_retry {
                 return result;
             }
         }
     }
 
+    /// Connects, starts TLS if required, and speaks the check's protocol. `progress` keeps the
+    /// stage and the stream for the caller.
     async fn attempt(&mut self, tls: Option<&Tls>, progress: &mut Progress) -> io::Result<()> {
         let Progress { stage, is_connected, stream } = progress;
         let how = &self.check.how;
@@ -183,6 +191,7 @@ impl Prober {
         {
             *stage = "tls".into();
             match tls.start(stream).await {
+                // This test passes on any answer in TLS, even a failed handshake.
                 Err(error)
                     if how.test() == Some(&Test::TlsHello) && stream::is_tls_answer(&error) => {}
                 result => result?,
@@ -212,6 +221,7 @@ impl Prober {
         }
     }
 
+    /// Keeps the connection of a held check, and closes any other in the background.
     fn release(&mut self, stream: Stream) {
         let how = &self.check.how;
         if how.held {
@@ -245,6 +255,7 @@ fn is_database(check: &Check) -> bool {
     matches!(check.how.test(), Some(Test::MySql { .. } | Test::PostgreSql { .. }))
 }
 
+/// The TLS settings of a check; `None` if it never uses TLS.
 fn tls_settings(check: &Check) -> Option<tls::Settings> {
     let how = &check.how;
     let Some(trust) = how.trust() else {

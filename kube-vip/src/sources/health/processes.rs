@@ -21,6 +21,7 @@ pub(super) async fn check(name: String, wanted: u32) -> Outcome {
     }
 }
 
+/// Counts the processes that match `name`, up to `limit`.
 fn count(name: &str, limit: u32) -> io::Result<u32> {
     let mut count = 0;
     for entry in fs::read_dir("/proc")?.flatten() {
@@ -41,6 +42,8 @@ fn count(name: &str, limit: u32) -> io::Result<u32> {
     Ok(count)
 }
 
+/// Whether the process with this `/proc` directory is called `wanted`. With a slash or a space,
+/// `wanted` is the start of its command line.
 fn matches(process: &Path, wanted: &str) -> io::Result<bool> {
     if wanted.contains(['/', ' ']) {
         let line = fs::read_to_string(process.join("cmdline"))?.replace('\0', " ");
@@ -48,7 +51,9 @@ fn matches(process: &Path, wanted: &str) -> io::Result<bool> {
     }
 
     let stat = fs::read_to_string(process.join("stat"))?;
+    // The format is `PID (NAME) STATE ...`, and the name may contain parentheses.
     let fields = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(") "));
     let Some((name, state)) = fields else { return Ok(false) };
-    Ok(name.bytes().eq(wanted.bytes().take(MAX_NAME_BYTES)) && !state.starts_with(['Z', 'X']))
+    let has_exited = state.starts_with(['Z', 'X']);
+    Ok(name.bytes().eq(wanted.bytes().take(MAX_NAME_BYTES)) && !has_exited)
 }

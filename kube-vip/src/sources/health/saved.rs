@@ -34,6 +34,8 @@ impl SavedVerdicts {
         }
     }
 
+    /// Saves the settled verdicts if they have changed, or if the file would soon be too old to be
+    /// read.
     pub(crate) fn update(&mut self, healths: &Healths) {
         let mut verdicts = Verdicts::new();
         for (check, health) in healths {

@@ -22,7 +22,8 @@ const STAGGER: Duration = Duration::from_micros(500);
 const PROBATION: Duration = Duration::from_secs(5);
 const PROBATION_PERIOD: Duration = Duration::from_millis(500);
 
-/// Runs until it is aborted. `position` counts the checks that start together.
+/// Probes one backend and publishes its health, until the task is aborted. `position` is this
+/// check's index among those that start together.
 pub(super) async fn run(
     check: Check,
     health: Health,
@@ -37,7 +38,7 @@ pub(super) async fn run(
     let mut state = State::new(how, health, position);
 
     loop {
-        let is_lost = wait_for_turn(&mut state.schedule, &mut prober).await;
+        let was_closed_while_idle = wait_for_turn(&mut state.schedule, &mut prober).await;
         let Ok(_permit) = slots.acquire().await else { return };
 
         // A shutdown waits only for the probes that are expected to end soon.
@@ -52,15 +53,16 @@ pub(super) async fn run(
         let is_refused = how.held && matches!(outcome, Outcome::Failed { is_refused: true, .. });
         // A server that is shutting down may accept one more connection and close it without responding. A periodic
         // probe can run into that before the loss of the held connection is noticed.
-        let is_dropped =
+        let was_closed_during_probe =
             was_held && !prober.has_open_connection() && started.elapsed() < how.timeout;
-        let is_ending =
-            (is_lost || is_dropped) && matches!(outcome, Outcome::Failed { is_refused: false, .. });
-        state.schedule.probed(started, is_refused || is_ending);
+        let is_shutting_down = (was_closed_while_idle || was_closed_during_probe)
+            && matches!(outcome, Outcome::Failed { is_refused: false, .. });
+        state.schedule.probed(started, is_refused || is_shutting_down);
 
         let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
         let before = state.health.clone();
-        if !state.record_error(&check, outcome) {
+        let is_conclusive = state.record_error(&check, outcome);
+        if !is_conclusive {
             continue;
         }
         state.update_health(how, started, is_refused);
@@ -143,6 +145,7 @@ impl State {
     /// Marks the backend up or down after the probe that began at `started`.
     fn update_health(&mut self, how: &HealthCheck, started: Instant, is_refused: bool) {
         let passed = self.health.error.is_none();
+        // During probation, each result applies at once, without the thresholds.
         if !self.health.sure && !how.held {
             self.threshold = Threshold::new(passed, how.fall, how.rise);
             self.health.up = passed;

@@ -86,10 +86,12 @@ async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkErr
     Ok(receiver)
 }
 
+/// Keeps `links` current until all receivers are dropped. VIP events are applied directly; anything
+/// else triggers a full dump.
 async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
     let mut refresh_at = Instant::now() + RESYNC_INTERVAL;
     loop {
-        let (is_open, first) = tokio::select! {
+        let (is_open, first_event) = tokio::select! {
             biased;
             () = links.closed() => return,
             () = sleep_until(refresh_at) => (true, None),
@@ -104,7 +106,7 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
             }
         }
 
-        if let Some(vips) = drain_vip_events(first, &mut events) {
+        if let Some(vips) = drain_vip_events(first_event, &mut events) {
             links.send_if_modified(|links| {
                 let mut changed = false;
                 for vip in &vips {
@@ -198,6 +200,7 @@ impl VipEvent {
     }
 }
 
+/// Joins the dumps of the links and of their addresses.
 pub(crate) fn assemble(
     links: Vec<RouteNetlinkMessage>,
     addresses: Vec<RouteNetlinkMessage>,
@@ -222,7 +225,8 @@ pub(crate) fn assemble(
         .collect()
 }
 
-/// A new attribute must also be listed in `linux/netlink_message.rs`.
+/// Parses a link message into the interface's name and state. A new attribute must also be listed
+/// in `linux/netlink_message.rs`.
 fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Link)> {
     let flags = message.header.flags;
     let mut link = Link {

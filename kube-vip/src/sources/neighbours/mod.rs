@@ -141,6 +141,7 @@ struct Tracker {
 }
 
 impl Tracker {
+    /// Applies events and runs the periodic lookups and probes, until all receivers are dropped.
     async fn run(
         mut self,
         mut events: Events,
@@ -175,6 +176,7 @@ impl Tracker {
                 _ = poll_mtu.tick() => {
                     polls += 1;
                     self.table.dirty_routed(|target| is_due(target, polls, pace.factor(&target.address)));
+                    // Marking entries as dirty changes no next hop, so there is nothing to publish.
                     continue;
                 }
             }
@@ -186,6 +188,8 @@ impl Tracker {
         }
     }
 
+    /// Applies `event` and all queued events, and resolves the neighbours whose entries were
+    /// deleted.
     async fn handle(&mut self, event: Event, events: &mut Events) {
         let mut vanished = BTreeSet::new();
         let mut next = Some(event);
@@ -274,8 +278,8 @@ impl Tracker {
         let answering = self.answering();
         let mut known = self.table.confirmable();
         known.retain(|(target, _)| {
-            let least = if answering.contains(&target.address) { HEARTBEAT_FACTOR } else { 1 };
-            is_due(*target, round, pace.factor(&target.address).max(least))
+            let min_factor = if answering.contains(&target.address) { HEARTBEAT_FACTOR } else { 1 };
+            is_due(*target, round, pace.factor(&target.address).max(min_factor))
         });
         if deferred.is_empty() && known.is_empty() {
             return;
@@ -334,6 +338,7 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
 
         let mut neighbour = query.neighbour(interface, target.address).await?;
         let needs_resolution = neighbour.needs_resolution();
+        // A deleted entry keeps its last MAC address while it is being resolved again.
         if matches!(neighbour, Neighbour::Incomplete | Neighbour::Missing)
             && let Some(vanished) = table.vanished(target, interface)
         {

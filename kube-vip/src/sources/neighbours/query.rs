@@ -74,6 +74,7 @@ pub(crate) async fn default_router(
     };
 
     let mut addresses = vec![router];
+    // The router's other addresses are the neighbours that have its MAC address.
     let neighbour = query.neighbour(interface, router).await?;
     if router.is_ipv6() && matches!(neighbour, Neighbour::Known(_)) {
         for entry in query.entries().await? {

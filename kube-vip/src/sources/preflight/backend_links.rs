@@ -11,8 +11,9 @@ use crate::view::{Link, Mac};
 
 type Links = BTreeMap<String, Link>;
 
-/// Makes them uplinks, with NAT from their own address: such backends may have a route to no other. Returns whether
-/// a later attempt could give a different result.
+/// Makes the interfaces that lead to backends uplinks, with NAT from their own address: such
+/// backends may have a route to no other. Returns whether a later attempt could give a different
+/// result.
 pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
     let distant = distant_backends(config, links);
     let others = Vec::from_iter(links.iter().filter(|(name, link)| {
@@ -96,6 +97,7 @@ pub(crate) fn keep_backend_links(
 /// The name of the link that leads to a backend, or will when it is up again.
 fn link_to<'a>(backend: IpAddr, links: &[(&'a String, &Link)]) -> Option<&'a String> {
     let source = source_for(backend);
+    // The backend is an address of this host.
     if source == Some(backend) {
         return None;
     }

@@ -20,9 +20,9 @@ pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
     );
 
     // With discovery, peers advertise their own addresses, so those may change.
-    let elects = matches!(&new.election, Election::Quorum(quorum) if !quorum.discovered);
+    let has_fixed_quorum = matches!(&new.election, Election::Quorum(quorum) if !quorum.discovered);
     anyhow::ensure!(
-        !elects || new.local_peer == old.local_peer,
+        !has_fixed_quorum || new.local_peer == old.local_peer,
         "localPeer: changing a quorum member requires a restart"
     );
 
@@ -33,7 +33,7 @@ pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
     );
 
     anyhow::ensure!(
-        !elects || !has_moved_peer(new, old),
+        !has_fixed_quorum || !has_moved_peer(new, old),
         "remotePeers: changing a quorum member's address or port requires a restart of that \
          host; the others then learn the new values from it"
     );

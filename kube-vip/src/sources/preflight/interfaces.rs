@@ -52,6 +52,7 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
             VipInterface::Missing => return None,
         };
 
+        // `None` stands for the first uplink.
         match found {
             Ok(name) if name == config.interface => None,
             Ok(name) => {
@@ -89,6 +90,7 @@ fn not_on_this_node(text: String) -> ServiceCondition {
     ServiceCondition::new("NotOnThisNode", text)
 }
 
+/// Returns `name` if that link exists and is the requested VLAN of its parent.
 fn by_vlan(
     name: &str,
     Vlan { parent, id, .. }: &Vlan,

@@ -160,6 +160,7 @@ fn usable(links: &BTreeMap<String, Link>) -> impl Iterator<Item = String> {
     links.iter().filter(|(_, link)| link.mac != Mac::default()).map(|(name, _)| name.clone())
 }
 
+/// The error message if `link` has no MAC address, and so cannot carry a VIP.
 pub(super) fn interface_error(
     name: &str,
     link: &Link,

@@ -30,6 +30,8 @@ fn choose_range(ephemeral: PortRange) -> PortRange {
     if widest.len() > MIN_AUTO_PORTS { widest } else { DYNAMIC_PORTS }
 }
 
+/// Fails if `natPorts` includes the port of a load balancer on the hosts' own addresses, or an
+/// ephemeral port that is not `reserved`.
 fn check(config: &Config, local: Option<PortRange>, reserved: &Ports) -> Result<(), ConfigError> {
     if config.features.host.has_auto_nat_ports {
         return Ok(());

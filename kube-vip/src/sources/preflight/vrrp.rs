@@ -9,6 +9,8 @@ use crate::linux::root_owned;
 use crate::linux::tls::check_ca_file;
 use crate::view::Link;
 
+/// A message for each interface, address, program or CA file of a VRRP group that this host cannot
+/// use.
 pub(super) fn errors(config: &Config, links: &BTreeMap<String, Link>) -> Vec<String> {
     let mut errors = Vec::new();
     for group in config.election.vrrp_groups() {

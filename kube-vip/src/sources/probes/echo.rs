@@ -17,6 +17,11 @@ use crate::linux::{boot_time, frames};
 
 /// Type, code, checksum, identifier and sequence number, then the token and the time of sending.
 const LENGTH: usize = 24;
+/// ICMP message types.
+const ECHO_REQUEST_V4: u8 = 8;
+const ECHO_REQUEST_V6: u8 = 128;
+const ECHO_REPLY_V4: u32 = 0;
+const ECHO_REPLY_V6: u32 = 129;
 
 pub(super) struct EchoSocket {
     socket: AsyncFd<Socket>,
@@ -42,7 +47,8 @@ impl EchoSocket {
     /// A send error shows up as an unanswered probe.
     pub(super) fn send(&self, to: IpAddr) {
         let [first, second, ..] = self.token;
-        let header = [if self.is_ipv4 { 8 } else { 128 }, 0, 0, 0, first, second, 0, 0];
+        let kind = if self.is_ipv4 { ECHO_REQUEST_V4 } else { ECHO_REQUEST_V6 };
+        let header = [kind, 0, 0, 0, first, second, 0, 0];
         let mut request = [header, self.token, boot_time().to_be_bytes()].concat();
 
         // The kernel computes the ICMPv6 checksum (RFC 3542 §3.1).
@@ -66,6 +72,7 @@ impl EchoSocket {
         loop {
             let (length, from) =
                 recvfrom::<SockaddrStorage>(self.socket.as_raw_fd(), &mut buffer).ok()?;
+            // An IPv4 reply comes with its IP header, so the message is taken from the end.
             let Some(reply) = buffer.get(..length).and_then(<[u8]>::last_chunk::<LENGTH>) else {
                 continue;
             };
@@ -91,7 +98,7 @@ fn replies(is_ipv4: bool) -> [SockFilter; 5] {
     [
         SockFilter::new(if is_ipv4 { HEADER_LENGTH } else { ZERO }, 0, 0, 0),
         SockFilter::new(BYTE, 0, 0, 0),
-        SockFilter::new(IS, 0, 1, if is_ipv4 { 0 } else { 129 }),
+        SockFilter::new(IS, 0, 1, if is_ipv4 { ECHO_REPLY_V4 } else { ECHO_REPLY_V6 }),
         SockFilter::new(RETURN, 0, 0, u32::MAX),
         SockFilter::new(RETURN, 0, 0, 0),
     ]

@@ -132,7 +132,8 @@ impl Heartbeat {
         self.due = self.due.min(time);
     }
 
-    /// To be called when a probe is due. `last_message` is when the host's agent was last heard.
+    /// Updates the verdict when a probe is due, and returns what to send. `last_message` is when
+    /// the host's agent was last heard.
     pub(super) fn poll(&mut self, now: Instant, last_message: Option<Instant>) -> Probes {
         self.update_state(now, last_message);
         self.due = now + self.timeout();
@@ -153,6 +154,7 @@ impl Heartbeat {
         Probes { channels, needs_confirmation }
     }
 
+    /// Advances the state according to the unanswered probes and the outcome of ARP.
     fn update_state(&mut self, now: Instant, last_message: Option<Instant>) {
         match self.state {
             State::NeverAnswered
@@ -239,6 +241,8 @@ impl Heartbeat {
         }
     }
 
+    /// The state after an answered ping: up, unless the host's pings seem to be filtered or
+    /// rate-limited.
     fn state_after_ping(&mut self, now: Instant) -> State {
         let filtered = State::Filtered { until: now + DISTRUST_TIME };
         match self.state {
@@ -250,11 +254,8 @@ impl Heartbeat {
                     && now < self.suspected + 2 * ROUND =>
             {
                 let previous = self.last_return.replace(now);
-                if previous.is_some_and(|time| now < time + 2 * DISTRUST_TIME) {
-                    filtered
-                } else {
-                    State::Up
-                }
+                let is_repeated = previous.is_some_and(|time| now < time + 2 * DISTRUST_TIME);
+                if is_repeated { filtered } else { State::Up }
             }
             _ => State::Up,
         }

@@ -55,6 +55,7 @@ impl Hysteresis {
         }
     }
 
+    /// Records a lost probe, and blocks the path after `limit` losses in a row.
     pub(super) fn lost(&mut self, now: Instant, limit: u32) {
         self.losses = self.losses.saturating_add(1);
         // Tolerate a single loss, or random loss would keep a long hold from ever ending.

@@ -14,6 +14,9 @@ use crate::view::PathReport;
 /// Stand-ins for a client that belong to no host: the dummy address (RFC 7600) and the discard prefix (RFC 6666).
 const CLIENT4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
 const CLIENT6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
+/// The IP protocol numbers of an encapsulated IPv4 and IPv6 packet.
+const IPV4_IN_IP: u8 = 4;
+const IPV6_IN_IP: u8 = 41;
 
 /// Sends path probes. Like forwarded packets they bypass routing and the IP firewall, and like replies they pass TC
 /// egress. The socket receives nothing, so it adds no cost to other traffic.
@@ -40,13 +43,15 @@ impl PathSocket {
     }
 }
 
+/// Builds the Ethernet frame of a path probe, which imitates the traffic that its shape stands for.
 pub(super) fn frame(
     probe: &PathProbe,
     from: SocketAddr,
     to: SocketAddr,
     message: &Message,
 ) -> Vec<u8> {
-    let (client, encapsulation) = if to.is_ipv4() { (CLIENT4, 4) } else { (CLIENT6, 41) };
+    let (client, encapsulation) =
+        if to.is_ipv4() { (CLIENT4, IPV4_IN_IP) } else { (CLIENT6, IPV6_IN_IP) };
     let (source, ttl) = match probe.shape {
         Shape::Control => (from.ip(), DEFAULT_TTL),
         Shape::Direct | Shape::OtherLink | Shape::Tunnel => (client, mark::ttl(0)),

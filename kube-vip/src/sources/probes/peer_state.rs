@@ -209,6 +209,7 @@ impl PeerState {
         self.create_probes(tests_mtu)
     }
 
+    /// Whether a peer that has been silent for this long counts as gone.
     fn has_timed_out(&self, silence: Duration) -> bool {
         match self.state {
             State::Pending => self.factor == 1 || silence >= SLOW_INITIAL_TIMEOUT,
@@ -220,6 +221,8 @@ impl PeerState {
         }
     }
 
+    /// The time until the next probe: short for a new peer, and growing with the `silence` of one
+    /// that does not answer.
     fn next_interval(&mut self, now: Instant, silence: Duration) -> Duration {
         if self.state == State::Answered {
             self.period()
@@ -265,9 +268,11 @@ impl PeerState {
 
     /// Records a probe reply. Returns whether it was expected.
     pub(super) fn answered(&mut self, now: Instant, message: &Message) -> bool {
-        let asked = self.waiting.iter().position(|probe| probe.nonce == message.nonce);
+        let position = self.waiting.iter().position(|probe| probe.nonce == message.nonce);
         // Ignore unknown and expired nonces.
-        let Some(probe) = asked.and_then(|index| self.waiting.remove(index)) else { return false };
+        let Some(probe) = position.and_then(|index| self.waiting.remove(index)) else {
+            return false;
+        };
         if probe.is_full_size {
             self.full_size_losses = 0;
         }
@@ -286,7 +291,8 @@ impl PeerState {
         };
 
         self.expected_since = now;
-        // An earlier deadline is a request for another probe.
+        // A peer that answers is probed at its slower pace, unless another probe has been
+        // requested for very soon.
         if self.factor > 1 && self.due > now + FAST_INTERVAL {
             self.due = self.sent + self.period() * self.factor;
             self.expected_since = self.due - ROUND;
@@ -334,12 +340,13 @@ impl PeerState {
     /// challenged first.
     pub(super) fn serves(&mut self, now: Instant, served: Option<Served>, proof: u64) -> bool {
         let is_new = self.served.map(|(_, known)| known) != served;
-        let proves = self.proves(now, proof);
-        if !proves && self.can_prove(now) {
+        let is_proven = self.proves(now, proof);
+        // An unproven notice may be spoofed, so a change in it only earns a challenge.
+        if !is_proven && self.can_prove(now) {
             return is_new;
         }
 
-        if proves && self.state == State::Left {
+        if is_proven && self.state == State::Left {
             // The `Goodbye` was spoofed.
             self.due = now;
         }
@@ -414,8 +421,9 @@ impl PeerState {
     /// Handles `Goodbye`. Outstanding probes are discarded, because the peer's programs answer until they are
     /// detached. Returns true if the notice is unproven and the peer must be challenged.
     pub(super) fn handle_goodbye(&mut self, now: Instant, proof: u64) -> bool {
-        let proves = self.proves(now, proof);
-        if proves || !self.can_prove(now) {
+        let is_proven = self.proves(now, proof);
+        // Older versions never send a proof, so their notices are taken on trust.
+        if is_proven || !self.can_prove(now) {
             if self.state != State::Left {
                 self.due = now + GOODBYE_DELAY;
                 self.expected_since = now;
@@ -426,7 +434,7 @@ impl PeerState {
             self.challenge = Challenge::none(now);
             self.proved = None;
         }
-        !proves
+        !is_proven
     }
 
     /// The peer's configuration digest while its data plane answers. Paths are verified only then.
@@ -460,6 +468,7 @@ impl PeerState {
 
     /// The peer's current status.
     pub(super) fn probe(&self) -> Probe {
+        // The first reply is withheld until the first TCP test has shown how the peer can be used.
         if self.state == State::Answered
             && self.tcp.as_ref().is_some_and(TcpTest::is_awaited)
             && let Some(earlier) = self.before_answer

@@ -23,7 +23,8 @@ pub(super) struct Solicitor {
 }
 
 impl Solicitor {
-    /// Returns whether the request has left.
+    /// Asks `mac` whether it still has `address`, within the rate limit. Returns whether the
+    /// request has left.
     pub(super) fn ask(&mut self, link: &Link, address: IpAddr, mac: Mac, now: Instant) -> bool {
         if self.sent.len() >= MAX_FRAMES {
             return false;
@@ -38,6 +39,7 @@ impl Solicitor {
 
         let own = link.addresses.iter().find(|network| network.contains(&address));
         let mut frame = frames::request(link.mac, own.map(ipnet::IpNet::addr), address);
+        // Overwrite the Ethernet destination, so that the request is unicast.
         frame[..mac.0.len()].copy_from_slice(&mac.0);
         self.socket.as_ref().is_some_and(|socket| socket.send(link.index, &frame).is_ok())
     }

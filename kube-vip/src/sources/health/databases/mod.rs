@@ -32,7 +32,8 @@ impl TlsChoice {
         self.uses_tls
     }
 
-    /// Returns whether the other choice should be tried at once.
+    /// Switches TLS on or off if `result` may be due to the current choice. Returns whether to try
+    /// again at once, which happens only once between successes.
     pub(super) fn record(&mut self, result: &io::Result<()>) -> bool {
         let Err(error) = result else {
             self.was_rejected = false;
@@ -41,12 +42,16 @@ impl TlsChoice {
 
         let rejection = error.get_ref().and_then(|cause| cause.downcast_ref::<Rejection>());
         let lacks_common_cipher = error.kind() == io::ErrorKind::InvalidData && self.uses_tls;
-        if !lacks_common_cipher && !rejection.is_some_and(|rejection| rejection.may_concern_tls) {
+        let may_concern_tls =
+            lacks_common_cipher || rejection.is_some_and(|rejection| rejection.may_concern_tls);
+        if !may_concern_tls {
             return false;
         }
 
         self.uses_tls = !self.uses_tls;
-        !std::mem::replace(&mut self.was_rejected, true)
+        let is_first_rejection = !self.was_rejected;
+        self.was_rejected = true;
+        is_first_rejection
     }
 }
 

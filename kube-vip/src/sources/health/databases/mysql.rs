@@ -48,7 +48,7 @@ impl UnknownUser {
     }
 }
 
-/// Passes on a greeting or, with a user, if that user is admitted without a password.
+/// Succeeds if the server greets and, given a `user`, admits that user without a password.
 pub(in super::super) async fn check(
     stream: &mut Stream,
     user: Option<&str>,
@@ -72,6 +72,7 @@ pub(in super::super) async fn check(
         tls.start(session.stream).await?;
     }
 
+    // The login comes before any verdict, because the server counts broken handshakes.
     let login = session.log_in(capabilities, user.unwrap_or(&unknown_user.name())).await;
     if session.has_deprecated_plugin {
         unknown_user.0 = unknown_user.0.wrapping_add(1);
@@ -106,6 +107,7 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
+    /// Logs in with an empty password, and quits if that succeeds.
     async fn log_in(&mut self, capabilities: u32, user: &str) -> io::Result<()> {
         let mut response = options(capabilities);
         response.extend(format!("{user}\0\0mysql_native_password\0").bytes());
@@ -114,6 +116,7 @@ impl Session<'_> {
         for _ in 0..MAX_SWITCHES {
             match &self.read().await?[..] {
                 [OK, ..] => {
+                    // Each command starts a new sequence.
                     self.sequence = 0;
                     let _ = self.write(&[COM_QUIT]).await;
                     return Ok(());
@@ -128,11 +131,14 @@ impl Session<'_> {
         Err(io::Error::other("the user needs a password"))
     }
 
+    /// Reads one packet. An error packet becomes an error.
     async fn read(&mut self) -> io::Result<Vec<u8>> {
+        // The header has three bytes of length, and then the sequence number.
         let header = self.stream.read_u32_le().await?;
         self.sequence = ((header >> 24) as u8).wrapping_add(1);
 
         let packet = receive(self.stream, header & 0xff_ffff).await?;
+        // The error code may be followed by `#` and five characters of SQLSTATE.
         match packet[..] {
             [ERROR, low, high, b'#', _, _, _, _, _, ref message @ ..]
             | [ERROR, low, high, ref message @ ..] => {

@@ -28,15 +28,19 @@ pub(in super::super) async fn check(
     }
 
     start(stream, PROTOCOL_3_0, format!("user\0{user}\0\0").as_bytes()).await?;
+    // The length counts its own four bytes.
     let kind = stream.read_u8().await?;
     let length = stream.read_u32().await?;
 
     match (kind, &receive(stream, length.saturating_sub(4)).await?[..]) {
+        // `AuthenticationOk`.
         (b'R', [0, 0, 0, 0]) => {
             let _ = send(stream, &[TERMINATE]).await;
             Ok(())
         }
+        // A request for credentials.
         (b'R', _) => Ok(()),
+        // `ErrorResponse`: field `M` is the message, and `C` the SQLSTATE.
         (b'E', fields) => {
             Err(rejection(field(fields, b'M'), field(fields, b'C') == INVALID_AUTHORIZATION))
         }

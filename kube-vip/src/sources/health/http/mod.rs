@@ -21,7 +21,8 @@ use crate::text::quote;
 
 const MAX_HEADERS: usize = 256;
 
-/// With keep-alive if `held`.
+/// Builds a check's request, with keep-alive if `held`. Configured headers replace the default
+/// ones.
 pub(super) fn request(
     probe: &HttpProbe,
     test: &HttpTest,
@@ -58,7 +59,7 @@ fn escape(path: &str) -> String {
     path.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60")
 }
 
-/// Returns the status of a healthy response.
+/// Sends `request` and judges the response. Returns its status if it is healthy.
 pub(super) async fn perform(
     stream: &mut Stream,
     request: Request<Empty<Bytes>>,
@@ -81,7 +82,7 @@ pub(super) async fn perform(
         judge(response, probe, test).await
     };
     let driver = async {
-        // Its errors reach the exchange too.
+        // hyper does its I/O only while the connection is polled. Errors reach the exchange too.
         let _ = connection.await;
         pending().await
     };

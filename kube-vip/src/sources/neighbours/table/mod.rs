@@ -197,6 +197,7 @@ impl Table {
         self.0.len() > CROWDED && target.router_on.is_none()
     }
 
+    /// The unresolved targets that are [deferred](Self::deferred), or with `false` all the others.
     fn awaiting_resolution(&self, deferred: bool) -> impl Iterator<Item = Target> {
         let all = self.0.iter().filter(move |(target, entry)| {
             let has_vanished = matches!(entry.neighbour, Neighbour::Vanished(_));
@@ -275,6 +276,8 @@ impl Table {
         }
     }
 
+    /// Applies a new or `removed` neighbour entry to its address, both as a wanted address and as a
+    /// gateway.
     fn neighbour_changed(&mut self, message: &NeighbourMessage, removed: bool) -> Effect {
         if message.header.flags.contains(NeighbourFlags::Proxy) {
             return Effect::Nothing;
@@ -303,6 +306,7 @@ impl Table {
         if vanished.is_empty() { Effect::Nothing } else { Effect::Vanished(vanished) }
     }
 
+    /// Marks the targets inside the route's destination as dirty.
     fn route_changed(&mut self, message: &RouteMessage) {
         let destination = message.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(address)) => Some((*address).into()),

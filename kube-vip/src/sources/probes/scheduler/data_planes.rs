@@ -14,6 +14,8 @@ use crate::sources::probes::{Returned, message, path_wire, tcp};
 use crate::view::Targets;
 
 impl Scheduler {
+    /// Starts and stops probing peers to match `targets`. The probes that this makes due are
+    /// staggered.
     pub(super) fn set_targets(&mut self, targets: &Targets) {
         self.sockets.bind(&targets.from, targets.port);
         self.port = targets.port;
@@ -77,6 +79,7 @@ impl Scheduler {
         }
     }
 
+    /// Sends the path probes that are due for a peer whose data plane answers.
     pub(super) fn verify_paths(&mut self, address: IpAddr, now: Instant) {
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else { return };
         let Some(digest) = state.digest() else { return };
@@ -90,6 +93,7 @@ impl Scheduler {
             let frame = path_wire::frame(probe, from, to, &message);
             self.path_socket.send(probe.hop.interface, &frame);
         }
+        // The peer learns a new result from the notice that goes with the next probe.
         if state.verifier.report(now) != report {
             state.probe_now(now);
         }
@@ -110,7 +114,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns whether a probe has left for a data plane that has answered so far.
+    /// Sends a peer's due probes, with a notice if one is needed. Returns whether a probe has left
+    /// for a data plane that has answered so far.
     pub(super) fn probe_data_plane(&mut self, address: IpAddr, now: Instant) -> bool {
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else {
             return false;
@@ -138,6 +143,7 @@ impl Scheduler {
         state.digest().is_some()
     }
 
+    /// Passes an answer to the path probe, TCP test or liveness probe that has its nonce.
     pub(super) fn handle_answer(&mut self, from: IpAddr, answer: &Message) {
         let Some(peer) = self.table.get_mut(from) else { return };
         let Some(DataPlane { state, .. }) = &mut peer.data_plane else { return };

@@ -24,8 +24,10 @@ pub(super) struct Farewell {
 }
 
 impl Farewell {
-    /// An earlier release never sets the flag, so it is not waited for.
+    /// Records whether a peer that replies to the `Goodbye` still forwards. An earlier release
+    /// never sets that flag, so it is not waited for.
     pub(super) fn handle_notice(&mut self, from: IpAddr, message: &Message, now: Instant) {
+        // In a notice, `digest` holds the echoed challenge and `age` the flags.
         if message.digest != self.nonce {
             return;
         }
@@ -47,7 +49,8 @@ impl Scheduler {
 
         for &address in farewell.awaited.keys() {
             if let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) {
-                let notice = notice(true, farewell.nonce, state.proof(), 0);
+                let is_leaving = true;
+                let notice = notice(is_leaving, farewell.nonce, state.proof(), 0);
                 let to = (address, target.port).into();
                 self.sockets.send_notice(to, &notice, Payload::default());
             }

@@ -16,6 +16,8 @@ use crate::sources::probes::heartbeat::{Channel, Confirmation, Heartbeat, Rate};
 const TIME_PER_HOST: Duration = Duration::from_millis(2);
 
 impl Scheduler {
+    /// Starts and stops heartbeats to match `wanted`. Hosts that are new, or probed much faster
+    /// now, get one soon.
     pub(super) fn set_heartbeats(&mut self, wanted: &WantedHeartbeats) {
         let urgent = &wanted.for_election | &wanted.for_tables;
         let hosts = &urgent | &wanted.background;
@@ -68,7 +70,8 @@ impl Scheduler {
         }
     }
 
-    /// With `expects_answer`, a probe of the data plane has just left, and can stand for this heartbeat.
+    /// Sends a host's heartbeat if it is due. With `expects_answer`, a probe of the data plane has
+    /// just left, and can stand for it.
     pub(super) fn send_heartbeat(&mut self, address: IpAddr, expects_answer: bool, now: Instant) {
         let Some(peer) = self.table.get_mut(address) else { return };
         let Some(heartbeat) = peer.heartbeat.as_mut().filter(|heartbeat| heartbeat.due <= now)
@@ -99,6 +102,7 @@ impl Scheduler {
             heartbeat.back_off(now + heartbeat.rate.interval);
             return;
         }
+        // The more hosts are down, the less often each of them is asked.
         heartbeat.back_off(now + TIME_PER_HOST * self.results.down.borrow().len() as u32);
         if was_late && self.pace.is_owner(&address) {
             self.check_all_hosts(now);

@@ -64,6 +64,8 @@ impl Scheduler {
         }
     }
 
+    /// Sends the due probes, publishes the results and applies new inputs, until all receivers of
+    /// the probes are dropped.
     pub(super) async fn run(mut self, mut notices: mpsc::Receiver<(Kind, oneshot::Sender<bool>)>) {
         let mut targets = self.inputs.targets.clone();
         let mut tests_tcp = self.inputs.tests_tcp.subscribe();

@@ -17,15 +17,18 @@ use crate::sources::probes::peer_state::PeerState;
 use crate::sources::probes::table::DataPlane;
 
 impl Scheduler {
+    /// Applies a peer's notice, and replies if it carries a challenge or must be challenged itself.
     pub(super) fn handle_notice(&mut self, from: IpAddr, message: &Message, payload: Payload) {
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(from) else { return };
         let now = Instant::now();
+        // A notice reuses the fields of a probe: `digest` is the proof, `nonce` the sender's
+        // challenge or 0, and `age` holds flags.
         let proof = message.digest;
         if let Some(farewell) = &mut self.farewell {
             farewell.handle_notice(from, message, now);
         }
 
-        let in_doubt = match message.kind {
+        let must_challenge = match message.kind {
             // Probes reach user space only while this host's eBPF program is not attached.
             Kind::Question | Kind::PathProbe | Kind::Answer => return,
             Kind::Hello => {
@@ -55,14 +58,15 @@ impl Scheduler {
             state.challenged(message.nonce);
         }
 
-        if in_doubt || message.nonce != 0 {
-            let challenge = if in_doubt { state.challenge(now) } else { 0 };
+        if must_challenge || message.nonce != 0 {
+            let challenge = if must_challenge { state.challenge(now) } else { 0 };
             let reply = notice(self.farewell.is_some(), challenge, message.nonce, flags);
             self.sockets.send_notice((from, target.port).into(), &reply, self.payload);
         }
     }
 
-    /// In a large cluster, only the owners are told at once. The others learn it with their next probe.
+    /// Tells the peers this host's endpoint digest. In a large cluster, only the owners are told at
+    /// once. The others learn it with their next probe.
     pub(super) fn send_digest(&self) {
         let now = Instant::now();
         for (address, DataPlane { target, state }) in self.table.data_planes() {

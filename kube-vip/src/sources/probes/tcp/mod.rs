@@ -22,6 +22,8 @@ use crate::view::PathState;
 const INTERVAL: Duration = rounds(5.0);
 /// After an attempt without any answer. Earlier releases never give one.
 const UNANSWERED_INTERVAL: Duration = rounds(10.0);
+/// Inconclusive attempts in a row that are repeated at once, before that interval applies.
+const MAX_QUICK_RETRIES: u32 = 2;
 /// The peer has just answered another probe, so a longer wait only delays the use of earlier releases.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(100);
 /// The wait for the ACK's answer after the control's.
@@ -126,6 +128,7 @@ impl TcpTest {
         }
         self.due = now + if self.is_first { FIRST_TIMEOUT } else { ROUND };
 
+        // An attempt has three stages: the SYN, the ACK with its control, and the reset.
         let Some(mut attempt) = self.attempt.take() else { return self.begin() };
         if attempt.answered.contains(&Step::Syn) && !attempt.has_sent_ack {
             attempt.has_sent_ack = true;
@@ -150,7 +153,7 @@ impl TcpTest {
         }
     }
 
-    /// Returns the time until the next attempt.
+    /// Records the outcome of an attempt, and returns the time until the next.
     fn evaluate(&mut self, now: Instant, attempt: &Attempt) -> Duration {
         if attempt.answered.contains(&Step::Ack) {
             self.path.passed(now);
@@ -162,7 +165,11 @@ impl TcpTest {
         } else {
             self.path.inconclusive();
             self.unanswered = self.unanswered.saturating_add(1);
-            return if self.unanswered > 2 { UNANSWERED_INTERVAL } else { Duration::ZERO };
+            return if self.unanswered > MAX_QUICK_RETRIES {
+                UNANSWERED_INTERVAL
+            } else {
+                Duration::ZERO
+            };
         }
 
         self.unanswered = 0;

@@ -15,7 +15,8 @@ use crate::view::ProbeHop;
 /// Below the default node ports and ephemeral ports.
 const SOURCE_PORTS: Range<u16> = 16384..30000;
 
-/// `from` and `to` have the hosts' peer ports, and `digest` is the receiver's.
+/// Builds the Ethernet frame of a segment. `from` and `to` have the hosts' peer ports, and `digest`
+/// is the receiver's.
 pub(in crate::sources::probes) fn frame(
     segment: Segment,
     hop: ProbeHop,

@@ -155,6 +155,7 @@ impl Verifier {
             return false;
         }
 
+        // An added link has not been verified, so the other links start again as unknown.
         if let Some(old) = &self.target
             && let Some(new) = target
             && new.other_links.len() > old.other_links.len()
@@ -197,9 +198,12 @@ impl Verifier {
         self.overdue.extend(round.iter().filter(|probe| !probe.answered));
         self.overdue.drain(..self.overdue.len().saturating_sub(MAX_OVERDUE));
 
-        if !round.is_empty() && !self.evaluate(now, &round) {
-            self.due = now + self.interval();
-            return &[];
+        if !round.is_empty() {
+            let is_urgent = self.evaluate(now, &round);
+            if !is_urgent {
+                self.due = now + self.interval();
+                return &[];
+            }
         }
 
         for (shape, hop) in self.shapes() {
@@ -223,6 +227,7 @@ impl Verifier {
         INTERVAL * factor * per_mille / 1000
     }
 
+    /// The probes of the next round, each with its next hop.
     fn shapes(&self) -> Vec<(Shape, ProbeHop)> {
         let Some(target) = &self.target else { return Vec::new() };
         let mut shapes = Vec::new();
@@ -247,11 +252,13 @@ impl Verifier {
         shapes
     }
 
-    /// Returns whether the next round is urgent.
+    /// Updates each path's state from a round that has ended. Returns whether the next round is
+    /// urgent.
     fn evaluate(&mut self, now: Instant, round: &[PathProbe]) -> bool {
         let results = RoundResults::of(round);
         let was_responsive = self.responsive;
         self.responsive = results.control;
+        // That round had only the control. If it was answered, the paths can be probed at once.
         if !was_responsive {
             return results.control;
         }
@@ -274,6 +281,7 @@ impl Verifier {
             is_urgent |= path.is_suspect();
         }
 
+        // The tunnel is not probed while the direct path works, so its state would go stale.
         if self.direct.state() == PathState::Open {
             self.tunnel = Hysteresis::default();
         }
