@@ -180,8 +180,12 @@ impl TableSpec {
     /// The inputs that peers used before this host joined; `None` if it has no backend.
     pub(crate) fn without_this_host(&self) -> Option<Self> {
         let entries: Vec<_> = self.entries().filter(|entry| entry.node != THIS_NODE).collect();
-        let is_less = entries.len() < self.places.len();
-        is_less.then(|| Self::new(self.size, self.seed, &entries, None))
+        if entries.len() == self.places.len() {
+            return None;
+        }
+
+        let others = Self::new(self.size, self.seed, &entries, None);
+        Some(Self { ignores_ports: self.ignores_ports, ..others })
     }
 }
 
@@ -224,6 +228,22 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn the_table_without_this_host_is_the_one_that_peers_compute() {
+        let pod_on = |node: u16| {
+            let address = IpAddr::from([10, 244, node as u8, 2]);
+            Entry { address, port: 80, weight: 1, is_down: false, backend: node.into(), node }
+        };
+        let spec_of = |entries: &[Entry]| TableSpec {
+            ignores_ports: true,
+            ..TableSpec::new(TableSize::S251, 7, entries, None)
+        };
+
+        let own = spec_of(&[pod_on(THIS_NODE), pod_on(2), pod_on(3)]);
+        let peers = spec_of(&[pod_on(2), pod_on(3)]);
+        assert_eq!(own.without_this_host().unwrap().nodes(), peers.nodes());
+    }
 
     proptest! {
         #[test]
