@@ -39,6 +39,7 @@ pub fn place(
     requested: &BTreeMap<IpAddr, NodeId>,
     candidates: &[Candidate<'_>],
 ) -> BTreeMap<IpAddr, NodeId> {
+    // A VIP goes to the requested host, or else stays with its holder, if that host can hold it.
     let mut placed = BTreeMap::new();
     for vip in vips.keys() {
         let mut hosts = [requested.get(vip), holders.get(vip)].into_iter().flatten();
@@ -47,6 +48,7 @@ pub fn place(
         }
     }
 
+    // The other VIPs go to a preferred host, or else by rank.
     for (vip, spec) in vips {
         if placed.contains_key(vip) {
             continue;
@@ -85,6 +87,7 @@ fn first_preferred<'c, 'a>(
         .find_map(|name| candidates.iter().find(|host| host.name == name && host.can_hold(vip)))
 }
 
+/// The host that ranks highest for `vip`, preferring those that have less than their share of all `vip_count` VIPs.
 fn ranked_first<'c, 'a>(
     vip: IpAddr,
     vip_count: usize,
@@ -113,16 +116,19 @@ fn compare_rank(vip: IpAddr, a: &Candidate<'_>, b: &Candidate<'_>) -> Ordering {
 /// Rendezvous hashing with weights: the host with the highest score wins a share of the addresses
 /// in proportion to its weight.
 fn score(vip: IpAddr, host: &Candidate<'_>) -> f64 {
-    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
+
+    let mut hash = FNV_OFFSET_BASIS;
     let address = match vip {
         IpAddr::V4(v4) => v4.to_ipv6_mapped(),
         IpAddr::V6(v6) => v6,
     };
     for byte in address.octets().iter().chain(host.name.as_bytes()) {
-        hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME);
     }
 
-    // Mix the hash: in FNV-1a, the last bytes barely affect the high bits.
+    // Mix the hash with MurmurHash3's finalizer: in FNV-1a, the last bytes barely affect the high bits.
     for factor in [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53] {
         hash = (hash ^ (hash >> 33)).wrapping_mul(factor);
     }

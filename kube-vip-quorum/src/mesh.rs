@@ -120,6 +120,7 @@ impl Mesh {
         self.connect(remotes.collect());
     }
 
+    /// Keeps one client for each of `hosts`. The client of a host that has changed is replaced.
     fn connect(&self, hosts: BTreeMap<NodeId, Remote>) {
         let mut others = self.inner.others();
         others.retain(|node, (known, _)| hosts.get(node) == Some(known));

@@ -60,6 +60,7 @@ impl Cluster {
     pub fn apply(&mut self, command: &Command) -> Result<(), Refused> {
         match command {
             Command::Host { node, host } => {
+                // A host with a new node ID replaces its old record.
                 self.hosts.retain(|other, old| other == node || old.name != host.name);
                 self.hosts.insert(*node, host.clone());
             }
@@ -98,6 +99,7 @@ impl Cluster {
         if self.hosts.contains_key(&node) { Ok(()) } else { Err(Refused::NoSuchHost { node }) }
     }
 
+    /// Assigns `vip` to the host `to` under a new epoch, provided that its current epoch is still `after`.
     fn assign(&mut self, vip: IpAddr, after: u64, to: NodeId) -> Result<(), Refused> {
         if !self.vips.contains_key(&vip) {
             return Err(Refused::NoSuchVip { vip });

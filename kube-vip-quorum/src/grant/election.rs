@@ -45,7 +45,9 @@ impl Election {
 
     /// Records a granted pre-vote. Returns true once per round, when a majority is reached.
     pub fn willing(&mut self, node: NodeId, round: u64, voters: &Voters) -> bool {
-        if round != self.round || self.willing.is_empty() {
+        // The set is emptied when a round is won or cancelled.
+        let is_round_open = round == self.round && !self.willing.is_empty();
+        if !is_round_open {
             return false;
         }
 

@@ -114,6 +114,7 @@ impl Holder {
             return None;
         }
 
+        // An unbroken lease keeps its start time.
         let since = match last {
             Some(last) if last.holds_at(now) => last.since,
             _ => now,

@@ -105,6 +105,7 @@ impl LeaderState {
             LeadershipOrigin::Named => now.plus(timing.withheld()),
         };
 
+        // The previous leader counts as silent at once. Other hosts get until `dead_after` to send a request.
         let mut last_request = BTreeMap::new();
         if let LeadershipOrigin::Elected { after: Some(predecessor) } = claim
             && predecessor != id.leader
@@ -176,6 +177,7 @@ impl LeaderState {
         answer
     }
 
+    /// Records that `node` has released a VIP, so that it can be reassigned at once. Ignores an outdated assignment.
     fn record_release(&mut self, node: NodeId, held: &Held, cluster: &Cluster) {
         let assignment = cluster.assignments.get(&held.vip);
         if assignment != Some(&Assignment { node, epoch: held.epoch }) {
@@ -223,13 +225,13 @@ impl LeaderState {
         }
 
         let assignment = cluster.assignments.get(&vip);
-        if assignment.is_some_and(|assignment| assignment.node == to)
-            && !self.moving.contains_key(&vip)
-        {
+        let is_there_already = assignment.is_some_and(|assignment| assignment.node == to);
+        if is_there_already && !self.moving.contains_key(&vip) {
             return Ok(());
         }
         let epoch = assignment.map_or(0, |assignment| assignment.epoch);
         let moving = self.moving.entry(vip).or_insert(PendingMove::new(epoch, to));
+        // A move that is already proposed to the log cannot be redirected.
         if !moving.proposed {
             moving.to = to;
             moving.asked = true;
@@ -237,6 +239,8 @@ impl LeaderState {
         Ok(())
     }
 
+    /// Shifts the hosts' request times by any time for which this host has stalled.
+    ///
     /// Call at least once per heartbeat interval. A longer gap means that this host stalled, which must not count as
     /// silence of the others: the first one heard afterwards would get every VIP. Grants expire regardless.
     pub fn tick(&mut self, now: Boot) {
@@ -255,6 +259,7 @@ impl LeaderState {
             return Vec::new();
         }
 
+        // Forget the moves that are complete or obsolete, and the grants that have expired.
         self.moving.retain(|vip, moving| {
             cluster.vips.contains_key(vip) && moving.epoch == epoch_of(cluster, vip)
         });
@@ -269,7 +274,8 @@ impl LeaderState {
 
         let mut commands = Vec::new();
         for vip in cluster.vips.keys() {
-            if !self.update_move(vip, targets.get(vip).copied(), cluster) {
+            let has_unproposed_move = self.update_move(vip, targets.get(vip).copied(), cluster);
+            if !has_unproposed_move {
                 continue;
             }
 
@@ -322,8 +328,8 @@ impl LeaderState {
     pub fn to_nudge(&mut self, cluster: &Cluster, now: Boot) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         for (vip, moving) in &mut self.moving {
-            let waits = !moving.released && !moving.proposed && now >= moving.nudge_at;
-            if waits && let Some(assignment) = cluster.assignments.get(vip) {
+            let is_nudge_due = !moving.released && !moving.proposed && now >= moving.nudge_at;
+            if is_nudge_due && let Some(assignment) = cluster.assignments.get(vip) {
                 moving.nudge_at = now.plus(self.timing.heartbeat);
                 nodes.insert(assignment.node);
             }

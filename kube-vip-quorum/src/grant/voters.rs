@@ -50,6 +50,7 @@ impl Voters {
             let majority = set.len() / 2 + 1;
             values.swap_remove(set.len() - majority)
         });
+        // `None` sorts first, so one set without a majority makes the result `None`.
         per_set.min().flatten()
     }
 }

@@ -180,11 +180,12 @@ impl Inner {
     /// Fails if the host keeps sending grant requests. The last ones of a host that has stopped may arrive late.
     async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
         let began = Instant::now();
+        // The host passes once it has been silent for the timeout, and fails if it still asks that long after the start.
         let mut silent_since = began;
 
         while silent_since.elapsed() < UNRESPONSIVE_TIMEOUT {
-            let asks = self.lead().as_ref().map(|tenure| tenure.asks(node, self.clock.now()));
-            if asks.ok_or_else(not_leading)? {
+            let has_asked = self.lead().as_ref().map(|tenure| tenure.asks(node, self.clock.now()));
+            if has_asked.ok_or_else(not_leading)? {
                 silent_since = Instant::now();
             }
             if silent_since - began >= UNRESPONSIVE_TIMEOUT {

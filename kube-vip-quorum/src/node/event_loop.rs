@@ -18,6 +18,10 @@ use crate::time::Boot;
 
 /// Every Nth heartbeat also triggers an openraft heartbeat, which updates hosts that missed the last entry.
 const RAFT_HEARTBEAT_EVERY: u32 = 5;
+/// The shortest pause between two iterations, so that an overdue deadline cannot make the loop spin.
+const MIN_PAUSE: Duration = Duration::from_millis(1);
+/// The longest pause while this host may campaign, because the election timer must be polled.
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Deadlines and state carried between iterations of the event loop.
 struct LoopState {
@@ -75,6 +79,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
 }
 
 impl Inner {
+    /// One iteration of the event loop: follows changes of the leader and the assignments, and does what is due.
     async fn turn(self: &Arc<Self>, state: &mut LoopState) {
         let now = self.clock.now();
         let interval = self.settings.timing.heartbeat;
@@ -90,13 +95,15 @@ impl Inner {
             state.follows = follows;
             state.next_request = now;
         }
-        if self.sync_leadership(state.predecessor, now) {
+        let has_term_begun = self.sync_leadership(state.predecessor, now);
+        if has_term_begun {
             state.next_heartbeat = now;
         }
 
         let applied = self.applied.borrow().clone();
         let assigned: Vec<_> = applied.cluster.of(self.store.node()).collect();
-        if self.release_unassigned(&applied) || assigned != state.assigned {
+        let has_released = self.release_unassigned(&applied);
+        if has_released || assigned != state.assigned {
             state.assigned = assigned;
             state.next_request = now;
         }
@@ -118,6 +125,7 @@ impl Inner {
         self.publish();
     }
 
+    /// How long the event loop may sleep before a request, a heartbeat, an expiry or an election is due.
     async fn time_to_deadline(&self, state: &LoopState) -> Duration {
         let now = self.clock.now();
         let mut due = state.next_request;
@@ -130,13 +138,17 @@ impl Inner {
         due = due.min(first_expiry.unwrap_or(due));
 
         let withheld_until = self.voter.lock().await.until();
-        let may_stand = self.lead().is_none() && self.is_voter();
-        if may_stand && withheld_until > now {
+        let is_possible_candidate = self.lead().is_none() && self.is_voter();
+        if is_possible_candidate && withheld_until > now {
             due = due.min(withheld_until);
         }
 
-        let pause = due.since(now).max(Duration::from_millis(1));
-        if may_stand && withheld_until <= now { pause.min(Duration::from_millis(5)) } else { pause }
+        let pause = due.since(now).max(MIN_PAUSE);
+        if is_possible_candidate && withheld_until <= now {
+            pause.min(ELECTION_POLL_INTERVAL)
+        } else {
+            pause
+        }
     }
 
     /// The fatal error that stopped this node, if any.
@@ -173,11 +185,11 @@ impl Inner {
         }
 
         *lead = id.map(|id| {
-            let named = *self.named.lock().unwrap_or_else(PoisonError::into_inner);
+            let transferred_at = *self.named.lock().unwrap_or_else(PoisonError::into_inner);
             let withheld = self.settings.timing.withheld();
             // After the withholding period, the previous leader's grants have expired even after a transfer.
-            let origin = match named {
-                Some(named) if now < named.plus(withheld) => LeadershipOrigin::Named,
+            let origin = match transferred_at {
+                Some(time) if now < time.plus(withheld) => LeadershipOrigin::Named,
                 _ => LeadershipOrigin::Elected { after: predecessor },
             };
 
@@ -202,6 +214,7 @@ impl Inner {
             (tenure.id(), sent, tenure.ledger().voters().all())
         };
 
+        // The leader is a voter too, and acknowledges its own heartbeat.
         if self.acknowledge(id).await {
             self.record_acknowledgement(id, id.leader, sent);
         }
@@ -247,6 +260,7 @@ impl Inner {
         self.spawn(async move { inner.renew_grants(leader).await });
     }
 
+    /// Sends one grant request with a health report to `leader`, and writes the resulting leases to the kernel.
     async fn renew_grants(self: &Arc<Self>, leader: LeaderTerm) {
         // Read the clock before sending: the lease is counted from this time.
         let asked = self.clock.now();
@@ -264,7 +278,8 @@ impl Inner {
         }
         let applied = self.applied.borrow().clone();
         self.reporter().heard(&report, heard);
-        if agreed.is_some_and(|index| applied.index >= index) {
+        let has_caught_up = agreed.is_some_and(|leader_index| applied.index >= leader_index);
+        if has_caught_up {
             self.mark_synced(asked);
         }
 
@@ -273,6 +288,7 @@ impl Inner {
         let has_released = self.write_leases(&mut holder, leases);
         drop(holder);
 
+        // The leader waits to hear of a release, so the next request goes out at once.
         if has_released {
             self.ask.notify_one();
         } else {
@@ -341,7 +357,9 @@ impl Inner {
             return;
         };
         let voters = Voters::new(membership.get_joint_config().clone());
-        if self.election().willing(node, round, &voters) {
+        // This host's own pre-vote is a majority if it is the only voter.
+        let wins_alone = self.election().willing(node, round, &voters);
+        if wins_alone {
             self.campaign(None).await;
             return;
         }

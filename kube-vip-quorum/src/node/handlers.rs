@@ -50,6 +50,7 @@ impl Handler for Inner {
 }
 
 impl Inner {
+    /// Dispatches a peer's request. `None` sends no response, as for a request in another node's name.
     async fn respond(self: &Arc<Self>, peer: &Hello, request: Request) -> Option<Response> {
         // Until it has joined a cluster, a host serves only join and pre-vote requests.
         let outside = self.store.cluster().is_none();
@@ -138,7 +139,8 @@ impl Inner {
         is_granted
     }
 
-    /// Starts an election, unless this host's vote is withheld.
+    /// Starts an election, unless this host's vote is withheld. `claim` is the leader that has transferred leadership
+    /// to this host, if any.
     pub(super) async fn campaign(&self, claim: Option<LeaderTerm>) {
         let mut voter = self.voter.lock().await;
         let follows = self.store.follows();
@@ -148,7 +150,8 @@ impl Inner {
             return;
         }
         // This host may have just been elected, before the event loop has noticed.
-        if !voter.stands(self.store.node(), follows) {
+        let has_become_candidate = voter.stands(self.store.node(), follows);
+        if !has_become_candidate {
             return;
         }
 
@@ -170,12 +173,14 @@ impl Inner {
             let tenure = established(&mut lead, &applied)?;
             let now = self.clock.now();
             let answer = tenure.answer(ask, &applied.cluster, now);
+            // The response acknowledges the health report, and has the log index only while a majority follows.
             let heard = self.aggregator(tenure.id()).take(ask.node, report);
             let agreed = tenure.grants_until(now).map(|_| applied.index);
             let seed = self.settings.protection.keyring().map(Keyring::seed);
             RenewResponse { answer, heard, agreed, seed }
         };
 
+        // A host that lags behind learns the commit index from a Raft heartbeat.
         if ask.applied < applied.index {
             self.trigger_raft_heartbeat();
         }

@@ -33,6 +33,10 @@ const STARTUP_GRACE: Duration = Duration::from_secs(20);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a planned stop waits for others to take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A learner has caught up when it lacks at most this many log entries.
+const MAX_LEARNER_LAG: u64 = 10;
+/// openraft's `retain` argument: a removed voter leaves the cluster instead of becoming a learner.
+const RETAIN_AS_LEARNER: bool = false;
 
 /// Joins or bootstraps a cluster, then keeps this host's member record up to date.
 pub(super) async fn run(inner: Arc<Inner>) {
@@ -40,7 +44,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
     let mut clients = Vec::new();
     let started = Instant::now();
     let mut last_merge_check = started;
-    let mut starting = true;
+    let mut is_starting = true;
 
     while !inner.failed.load(Ordering::Relaxed) {
         let configured = inner.configured();
@@ -58,8 +62,9 @@ pub(super) async fn run(inner: Arc<Inner>) {
                 last_merge_check = Instant::now();
             }
         } else {
-            if starting && started.elapsed() >= STARTUP_GRACE {
-                starting = false;
+            // An error that was only logged as information during startup now becomes a warning.
+            if is_starting && started.elapsed() >= STARTUP_GRACE {
+                is_starting = false;
                 if let Some(reason) = &inner.standing.borrow().trouble {
                     tracing::warn!("{reason}");
                 }
@@ -112,18 +117,24 @@ impl Inner {
         };
 
         if self.store.cluster().is_none() && round.cluster.is_none() && may_bootstrap {
-            let probes = if has_reached_all && round.reached > 0 { 1 } else { BOOTSTRAP_PROBES };
+            // One probe for a VIP owner is enough if all peers have confirmed that they have no cluster.
+            let is_confirmed_by_peers = has_reached_all && round.reached > 0;
+            let probes = if is_confirmed_by_peers { 1 } else { BOOTSTRAP_PROBES };
             self.bootstrap_unless_owned(probes).await;
         } else if has_waited {
             let reason = self.join_error(round.cluster, &round.problems);
             if started.elapsed() >= STARTUP_GRACE {
                 self.set_error(Some(reason));
-            } else if self.publish_error(Some(reason.clone())) {
-                tracing::info!("{reason}");
+            } else {
+                let is_new = self.publish_error(Some(reason.clone()));
+                if is_new {
+                    tracing::info!("{reason}");
+                }
             }
         }
     }
 
+    /// Sends a join request to each peer in turn, and enters the cluster of a leader that accepts it.
     async fn request_to_join(&self, clients: &[(String, Client)]) -> JoinRound {
         let request = Request::Join { node: self.store.node(), host: self.description() };
 
@@ -171,6 +182,7 @@ impl Inner {
         self.create_cluster().await;
     }
 
+    /// Explains why this host is in no working cluster. `known` is a cluster that some peer belongs to.
     fn join_error(&self, known: Option<ClusterId>, problems: &[String]) -> String {
         let state = match (self.store.cluster(), known) {
             (Some(_), _) if self.is_voter() => "no leader: a majority of the voters is unreachable",
@@ -201,10 +213,12 @@ impl Inner {
         }
     }
 
+    /// Bootstraps a cluster with a random ID and this host as its only member.
     async fn create_cluster(&self) {
         let host = self.description();
         let member = Member { name: host.name, addresses: host.addresses };
         self.enter(ClusterId(super::random()));
+        // If the ID could not be persisted, `enter` has reported the error.
         if self.store.cluster().is_none() {
             return;
         }
@@ -251,14 +265,17 @@ impl Inner {
     ) -> Option<String> {
         let is_configured = self.configured().iter().any(|peer| peer.name == name);
         let namesake = cluster.named(name).map(|(other, _)| other);
+        // An explicit admission or removal overrides the configuration and the current membership.
         let admission = cluster.admission.get(name).copied();
-        if !admission.unwrap_or(is_configured || namesake.is_some()) {
+        let is_allowed = admission.unwrap_or(is_configured || namesake.is_some());
+        if !is_allowed {
             return Some(format!(
                 "{name:?} is not allowed to join this cluster; add it to `remotePeers`, or \
                  run `kube-vip peers add {name}`"
             ));
         }
 
+        // A host may replace a member of the same name only if that member is not alive.
         if let Some(other) = namesake
             && other != node
             && (other == self.store.node() || tenure.alive(other, self.clock.now()))
@@ -281,7 +298,8 @@ impl Inner {
         let member = Member { name: host.name.clone(), addresses: host.addresses.clone() };
         self.links.set_addresses(node, &host.addresses);
         let name = host.name.clone();
-        let added = self.raft.add_learner(node, member, false).await;
+        let is_blocking = false;
+        let added = self.raft.add_learner(node, member, is_blocking).await;
         added.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
 
         let cluster = Arc::clone(&self.applied.borrow().cluster);
@@ -305,7 +323,7 @@ impl Inner {
         let metrics = self.raft.metrics().borrow().clone();
         let matched = metrics.replication.and_then(|all| all.get(&node).copied().flatten());
         let matched = matched.map_or(0, |log_id| log_id.index);
-        matched > 0 && matched + 10 >= metrics.last_log_index.unwrap_or(0)
+        matched > 0 && matched + MAX_LEARNER_LAG >= metrics.last_log_index.unwrap_or(0)
     }
 
     pub(super) fn voters(&self) -> Voters {
@@ -318,8 +336,10 @@ impl Inner {
         let new = Voters::new([next.clone()]);
         let both = self.voters().and(&new);
         self.set_ledger_voters(both)?;
-        let changed =
-            self.raft.change_membership(ChangeMembers::ReplaceAllVoters(next), false).await;
+        let changed = self
+            .raft
+            .change_membership(ChangeMembers::ReplaceAllVoters(next), RETAIN_AS_LEARNER)
+            .await;
         changed.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
         self.set_ledger_voters(new)
     }
@@ -335,7 +355,8 @@ impl Inner {
     pub(super) async fn remove(&self, node: NodeId) -> Result<(), AdminError> {
         let _changing = self.membership.lock().await;
         let mut rest = self.voters().all();
-        if rest.remove(&node) {
+        let was_voter = rest.remove(&node);
+        if was_voter {
             if rest.is_empty() {
                 let why = "cannot remove the cluster's only voter".to_owned();
                 return Err(AdminError::Refused(why));
@@ -344,7 +365,7 @@ impl Inner {
         }
 
         let removal = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
-        let removed = self.raft.change_membership(removal, false).await;
+        let removed = self.raft.change_membership(removal, RETAIN_AS_LEARNER).await;
         removed.map(drop).map_err(|error| AdminError::Unconfirmed(error.to_string()))
     }
 
@@ -362,6 +383,7 @@ impl Inner {
             None if leads => {
                 let _ = self.write(Command::Host { node, host: own }).await;
             }
+            // The record is current. Its `drained` field is not part of this host's description.
             Some(known) if (Host { drained: false, ..known.clone() }) == own => {}
             // The record is outdated, or missing because this host lost leadership right after the bootstrap.
             _ => {
@@ -377,7 +399,7 @@ impl Inner {
             let _ = self.write(Command::Vips(vips)).await;
         }
 
-        // Complete a membership change that an earlier leader left unfinished.
+        // Two or more voter sets mean that an earlier leader left a membership change unfinished. Complete it.
         let voters = self.voters();
         if let ([_, .., last], Ok(_changing)) = (voters.sets(), self.membership.try_lock()) {
             let _ = self.change_voters(last.clone()).await;
@@ -424,6 +446,7 @@ impl Inner {
         }
     }
 
+    /// Stops issuing grants, asks the best successor to campaign, and waits briefly for this term to end.
     async fn transfer_leadership(&self) {
         // openraft followers also reject votes for a while after the last message. Pause its heartbeats until then;
         // grants continue.

@@ -53,6 +53,7 @@ impl Inner {
     /// handshake.
     async fn is_elsewhere(&self, peer: &Peer) -> bool {
         let client = self.links.clusterless_client(&peer.addresses);
+        // The request serves only to run the handshake, in which the peer names its cluster.
         let request = Request::Canvass { last: None };
         let _ = self.links.call(&client, Lane::Bulk, &request, RPC_TIMEOUT).await;
         let cluster = client.met().and_then(|hello| hello.cluster);

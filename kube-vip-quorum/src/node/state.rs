@@ -159,7 +159,8 @@ impl Inner {
         statuses
     }
 
-    /// Compares configured peers with members. A non-member has no reliable list, and reports no mismatch.
+    /// The hosts that are either configured or members, but not both. A non-member has no reliable list, and reports
+    /// no mismatch.
     fn strangers(&self, cluster: &Cluster, members: &[MemberStatus], role: Role) -> Vec<String> {
         if role == Role::Outside {
             return Vec::new();
@@ -175,6 +176,7 @@ impl Inner {
         only_configured.chain(only_members).cloned().collect()
     }
 
+    /// The VIPs that are in either this host's list or the cluster's, but not both.
     fn differing_vips(&self, cluster: &Cluster) -> Vec<IpAddr> {
         let agreed = &cluster.vips;
         // There is no mismatch before a leader has written its VIP list.
@@ -208,9 +210,8 @@ impl Inner {
 
     /// Sets or clears the error in the status, and logs a new error as a warning.
     pub(super) fn set_error(&self, error: Option<String>) {
-        if self.publish_error(error.clone())
-            && let Some(error) = error
-        {
+        let has_changed = self.publish_error(error.clone());
+        if has_changed && let Some(error) = error {
             tracing::warn!("{error}");
         }
     }

@@ -39,6 +39,7 @@ impl HealthAggregator {
     /// Merges a host's report and returns the sequence number to acknowledge.
     pub fn take(&mut self, node: NodeId, report: &HealthReport) -> u64 {
         let host = self.hosts.entry(node).or_default();
+        // A new session ID means that the host has restarted, or resends all its results.
         if host.life != report.life {
             *host = HostReports { life: report.life, ..HostReports::default() };
             self.evaluated = None;
@@ -87,9 +88,11 @@ impl HealthAggregator {
         changes
     }
 
+    /// The backends whose readiness differs from `unready`, by the majority of the `alive` hosts.
     fn changes(&self, alive: &BTreeSet<NodeId>, unready: &BTreeSet<String>) -> Verdicts {
         let known = alive.iter().filter_map(|node| self.hosts.get(node));
         let up_to_date: Vec<_> = known.filter(|host| host.number == host.newest).collect();
+        // A host whose reports are incomplete counts as undecided about every backend.
         let silent = alive.len() - up_to_date.len();
 
         // Only backends that are unready or reported down can change state.

@@ -34,6 +34,7 @@ impl HealthReporter {
     /// Replaces the local results. Returns true if any changed.
     pub fn see(&mut self, results: &BTreeMap<String, CheckResult>) -> bool {
         let before = self.newest;
+        // Each removed check, and then each new result, gets the next sequence number.
         for (backend, (number, result)) in &mut self.seen {
             if result.is_some() && !results.contains_key(backend) {
                 self.newest += 1;
@@ -65,8 +66,8 @@ impl HealthReporter {
         }
 
         // `until` also covers the sequence numbers of pruned entries, which need not be sent.
-        let rest = changes.keys().nth(MAX_CHANGES).copied();
-        let until = rest.map_or(self.newest, |next| next - 1);
+        let first_omitted = changes.keys().nth(MAX_CHANGES).copied();
+        let until = first_omitted.map_or(self.newest, |number| number - 1);
         let first = changes.into_iter().take(MAX_CHANGES);
         let changes = first.map(|(number, (backend, result))| (number, (backend.clone(), result)));
         HealthReport {
@@ -78,7 +79,7 @@ impl HealthReporter {
         }
     }
 
-    /// Handles the leader's acknowledgement of `news` up to sequence number `number`.
+    /// Handles the leader's acknowledgement of `report` up to sequence number `number`.
     pub fn heard(&mut self, report: &HealthReport, number: u64) {
         if report.life != self.life {
             return;
@@ -94,6 +95,7 @@ impl HealthReporter {
         // Responses may be reordered.
         self.heard = self.heard.max(number);
         let heard = self.heard;
+        // A removal can be forgotten once the leader has acknowledged it.
         self.seen.retain(|_, (change, result)| result.is_some() || *change > heard);
     }
 

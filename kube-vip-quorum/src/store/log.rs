@@ -77,6 +77,7 @@ pub(super) struct State {
 }
 
 impl State {
+    /// Rebuilds the state from the records of the log file, which must belong to `node`.
     pub(super) fn replay(records: &[&[u8]], node: NodeId) -> Result<Self, String> {
         let Some((header, records)) = records.split_first() else {
             return Err("the file is empty".to_owned());

@@ -226,15 +226,17 @@ fn load_identity(files: &Files, bytes: &[u8], name: &str) -> Result<Identity, St
 
 /// Initializes a directory that is empty or left over from an interrupted first start.
 fn create_identity(files: &Files, name: &str) -> Result<Identity, StoreError> {
+    // A snapshot shows that this directory was in use, and has lost its identity.
     if files.read(SNAPSHOT)?.is_some() {
         return Err(StoreError::Missing(files.path(IDENTITY)));
     }
 
-    // The log is created before the identity, so an identity without a log indicates data loss.
-    if let Some(log) = files.read(LOG)?
-        && !record::decode(&log).is_ok_and(|(records, _)| records.len() <= 1)
-    {
-        return Err(StoreError::Missing(files.path(IDENTITY)));
+    // The log is created before the identity, so an interrupted first start may have left one, but only its header.
+    if let Some(log) = files.read(LOG)? {
+        let is_unused = record::decode(&log).is_ok_and(|(records, _)| records.len() <= 1);
+        if !is_unused {
+            return Err(StoreError::Missing(files.path(IDENTITY)));
+        }
     }
 
     let mut number = [0; 8];

@@ -53,6 +53,7 @@ fn decode_one(bytes: &[u8], expected_number: usize) -> Result<Option<&[u8]>, &'s
     let [length, number, payload_checksum, header_checksum] = [0, 4, 8, 12]
         .map(|at| u32::from_le_bytes(header[at..at + 4].try_into().unwrap_or_default()));
 
+    // A wrong checksum is a torn write, not corruption, if the file is zero-filled from within that part to its end.
     if crc32fast::hash(&header[..12]) != header_checksum {
         if ends_with_zero && is_zeroed(rest) {
             return Ok(None);

@@ -186,6 +186,7 @@ async fn run_lane(target: Arc<Target>, lane: Lane, mut jobs: mpsc::Receiver<Job>
                 Box::pin(run_connection(lane, first, &mut jobs, reader, writer)).await;
             }
             Err(error) => {
+                // All queued requests fail with this attempt, instead of each waiting for one of its own.
                 let _ = first.answer.send(Err(error.clone()));
                 while let Ok(job) = jobs.try_recv() {
                     let _ = job.answer.send(Err(error.clone()));
@@ -197,6 +198,7 @@ async fn run_lane(target: Arc<Target>, lane: Lane, mut jobs: mpsc::Receiver<Job>
 }
 
 impl Target {
+    /// Tries the peer's addresses in order, and returns the first connection to the expected node.
     async fn connect(&self) -> Result<(Reader, Writer), CallError> {
         let mut error = CallError::Broken;
         // Prefer a handshake error, which is more informative than a failure to connect to another address.
@@ -283,7 +285,8 @@ async fn read_responses(reader: &mut Reader, pending: &Pending, last_heard: &Mut
     }
 }
 
-/// Returns when a write fails, a response is overdue, the connection is idle, or the client is dropped.
+/// Sends `first` and all later requests. Returns when a write fails, a response is overdue, the connection is idle, or
+/// the client is dropped.
 async fn write_requests(
     lane: Lane,
     first: Job,
@@ -306,6 +309,7 @@ async fn write_requests(
             }
         }
 
+        // The response timeout starts with the first open request, and again after each message from the peer.
         let heard = *lock(last_heard);
         let is_waiting = !lock(pending).is_empty();
         if !is_waiting {
@@ -322,6 +326,7 @@ async fn write_requests(
             return;
         }
 
+        // Only the lane for application messages closes when it is idle. For the others, the idle timer has no effect.
         let idle_since = if lane == Lane::Aside { heard } else { Instant::now() };
         tokio::select! {
             job = jobs.recv() => match job {

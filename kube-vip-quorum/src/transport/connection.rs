@@ -136,6 +136,7 @@ pub(super) async fn respond(
     Ok(split(stream, protection, handshake.finish(peer)?))
 }
 
+/// Turns a stream with an established session into its two halves, and returns the peer's `Hello` with them.
 fn split(stream: TcpStream, protection: &Protection, session: Session) -> (Reader, Writer, Hello) {
     let peer = session.peer.clone();
     let credential = protection.credential(session.secret.clone());

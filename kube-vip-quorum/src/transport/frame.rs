@@ -92,6 +92,7 @@ impl Assembler {
             return Err(FrameError::TooLong);
         }
         self.0.extend_from_slice(part);
+        // The flag is 1 in a message's last chunk.
         match flag {
             0 => Ok(None),
             1 => Message::decode(&std::mem::take(&mut self.0)).map(Some),

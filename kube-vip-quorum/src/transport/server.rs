@@ -100,6 +100,7 @@ impl Server {
     }
 }
 
+/// Accepts connections forever. Each gets a task that authenticates the peer and then serves it.
 async fn accept(listener: TcpListener, acceptor: Arc<Acceptor>, handler: Arc<impl Handler>) {
     let mut connections = JoinSet::new();
     loop {
@@ -131,6 +132,7 @@ async fn accept(listener: TcpListener, acceptor: Arc<Acceptor>, handler: Arc<imp
     }
 }
 
+/// Serves one connection until it fails. Up to `requests` requests run at once, and each is answered when it is done.
 async fn serve(
     mut reader: Reader,
     mut writer: Writer,
@@ -156,6 +158,7 @@ async fn serve(
             let is_aside = match message.kind {
                 Kind::Request => false,
                 Kind::Aside if message.body.len() <= MAX_APP_MESSAGE => true,
+                // Oversized application messages and unsolicited answers are ignored.
                 Kind::Aside | Kind::Answer => continue,
             };
 

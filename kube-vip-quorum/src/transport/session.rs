@@ -9,6 +9,10 @@ use crate::cluster::NodeId;
 const BY_SECRET: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
 const BY_KEYS: &str = "Noise_IK_25519_ChaChaPoly_BLAKE2s";
 const PROLOGUE: &[u8] = b"kube-vip quorum";
+/// Room for the keys and authentication tags that Noise adds to a handshake message.
+const HANDSHAKE_OVERHEAD: usize = 128;
+/// Size of the authentication tag of an encrypted chunk.
+const TAG_LENGTH: usize = 16;
 
 /// Failure of a handshake or of an encrypted session.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -149,7 +153,7 @@ impl Handshake {
         let refusal = self.refusal();
         let Some(Candidate { state, .. }) = self.noise.first_mut() else { return Ok(hello) };
 
-        let mut message = vec![0; hello.len() + 128];
+        let mut message = vec![0; hello.len() + HANDSHAKE_OVERHEAD];
         let length = state.write_message(&hello, &mut message).map_err(|_| refusal)?;
         message.truncate(length);
         Ok(message)
@@ -157,6 +161,7 @@ impl Handshake {
 
     /// Reads the peer's handshake message, and keeps only the secret that decrypts it.
     pub(super) fn read(&mut self, message: &[u8]) -> Result<Hello, HandshakeError> {
+        // In insecure mode, the message is the plain `Hello`.
         if self.noise.is_empty() {
             return Ok(Hello::decode(message)?);
         }
@@ -171,6 +176,7 @@ impl Handshake {
         self.noise.truncate(1);
 
         let hello = Hello::decode(&hello[..length])?;
+        // With public keys, the peer's key must be the trusted one for the identity that it claims.
         match (&self.keys, self.noise[0].state.get_remote_static()) {
             (Some(keys), Some(key)) if keys.is_trusted(key, &hello) => Ok(hello),
             (Some(_), _) => Err(self.refusal()),
@@ -194,7 +200,7 @@ impl Session {
     /// Encrypts a chunk.
     pub(super) fn seal(&mut self, chunk: &[u8]) -> Result<Vec<u8>, HandshakeError> {
         let Some(noise) = &mut self.noise else { return Ok(chunk.to_vec()) };
-        let mut sealed = vec![0; MAX_CHUNK.min(chunk.len() + 16)];
+        let mut sealed = vec![0; MAX_CHUNK.min(chunk.len() + TAG_LENGTH)];
         let length = noise.write_message(chunk, &mut sealed).map_err(|_| HandshakeError::Chunk)?;
         sealed.truncate(length);
         Ok(sealed)
