@@ -180,7 +180,7 @@ impl Inner {
     /// Fails if the host keeps sending grant requests. The last ones of a host that has stopped may arrive late.
     async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
         let began = Instant::now();
-        // The host passes once it has been silent for the timeout, and fails if it still asks that long after the start.
+        // The check passes after a full timeout of silence, and fails if the host still asks that long after it began.
         let mut silent_since = began;
 
         while silent_since.elapsed() < UNRESPONSIVE_TIMEOUT {

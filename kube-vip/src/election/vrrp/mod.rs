@@ -164,7 +164,7 @@ impl Groups {
         self.handles.iter().map(|handle| handle.status(config)).collect()
     }
 
-    /// Updates, starts and stops tasks to match the configured groups. A new task continues from its resumption, if any.
+    /// Updates, starts and stops tasks to match the configuration. A new task continues from its resumption, if any.
     fn update_groups(&mut self, config: &Config, resumptions: &[Resumption]) {
         // The handles that remain in `previous` are dropped, which ends their tasks.
         let mut previous = std::mem::take(&mut self.handles);
