@@ -66,9 +66,11 @@ impl Problems {
         self.add(&format!("{path}.{key}"), refusal);
     }
 
+    /// Validates each peer's id, port and addresses, and that no two peers share an id or address.
     fn check_peers(&mut self, config: &Config, vips: &[IpAddr]) {
         let mut distinct = DistinctPeers::default();
         for (index, peer) in config.peers().enumerate() {
+            // `peers` yields the local peer first.
             let path = match index {
                 0 => "localPeer".to_owned(),
                 _ => format!("remotePeers[{}]", index - 1),

@@ -75,6 +75,7 @@ impl ReplyDevices {
 
 /// Glob match in which `*` is the only wildcard.
 fn glob_matches(pattern: &str, name: &str) -> bool {
+    // The name must start with the text before the first `*`, and end with that after the last.
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == name };
     let Some(mut remaining) = name.strip_prefix(head) else { return false };
 

@@ -62,6 +62,7 @@ impl Election {
     pub fn can_become(&self, other: &Self) -> bool {
         let is_same = match (self, other) {
             (Self::Quorum(old), Self::Quorum(new)) => {
+                // Equal apart from the secret.
                 Quorum { secret: old.secret.clone(), ..(**new).clone() } == **old
             }
             (Self::Vrrp(_), Self::Vrrp(_)) => true,

@@ -56,6 +56,7 @@ impl TunnelOptions {
     pub fn marks(listen_port: u16) -> impl Iterator<Item = u8> {
         let all = (0x20..=u8::MAX).filter(|mark| !matches!(mark, 0x6b | 0x6c));
         let count = all.clone().count();
+        // The port picks the first mark to try, counted from WireGuard's usual port.
         all.cycle().skip(usize::from(listen_port.wrapping_sub(51820)) % count).take(count)
     }
 

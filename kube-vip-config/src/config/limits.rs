@@ -50,6 +50,7 @@ impl RequiredEntries {
             let addresses = if lb.bind_to_vip {
                 lb.vips.as_ref().map_or(vips, Vec::len)
             } else {
+                // At least two are counted, because the configuration need not list a host's addresses.
                 host_addresses.max(2)
             };
             needs.frontends += addresses;

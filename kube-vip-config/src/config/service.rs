@@ -98,8 +98,8 @@ impl Config {
         added
     }
 
-    /// Removes the Service and DNS-derived VIPs for which `why` returns an error. Returns the previous configuration
-    /// if any VIP was removed.
+    /// Removes the Service and DNS-derived VIPs for which `why` returns a reason, and records that reason as a warning.
+    /// Returns the previous configuration if any VIP was removed.
     pub fn leave_out(
         &mut self,
         mut why: impl FnMut(&Self, IpAddr) -> Option<String>,
@@ -109,12 +109,13 @@ impl Config {
             .values()
             .flat_map(|service| service.vips.iter().map(|vip| (Some(&service.name), *vip)));
         let named = self.vips.iter().filter(|(_, vip)| vip.named).map(|(vip, _)| (None, *vip));
+        // Each VIP comes with the name of its Service, if it has one.
         let vips: Vec<(Option<&Name>, IpAddr)> = of_services.chain(named).collect();
 
         let mut previous = None;
         let mut left_out = BTreeSet::new();
         for (name, vip) in vips {
-            let Some(why) = why(self, vip) else { continue };
+            let Some(reason) = why(self, vip) else { continue };
             if previous.is_none() {
                 previous = Some(self.clone());
             }
@@ -123,9 +124,9 @@ impl Config {
                 Some(service) => {
                     Arc::make_mut(service)
                         .troubles
-                        .push(ServiceCondition::new("NotOnThisNode", why));
+                        .push(ServiceCondition::new("NotOnThisNode", reason));
                 }
-                None => self.notices.push(format!("skipping a VIP: {why}")),
+                None => self.notices.push(format!("skipping a VIP: {reason}")),
             }
             left_out.insert(vip);
         }
@@ -138,7 +139,8 @@ impl Config {
         previous
     }
 
-    /// Also removes the load balancers that are left without a VIP.
+    /// Removes VIPs from the configuration, its Services and its load balancers, and then the load balancers that are
+    /// left without a VIP.
     fn remove_vips(&mut self, removed: &BTreeSet<IpAddr>) {
         for vip in removed {
             self.vips.remove(vip);

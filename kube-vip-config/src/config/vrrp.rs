@@ -204,14 +204,14 @@ impl Group {
     /// The settings that contradict each other, by key.
     pub(crate) fn conflicts(&self) -> Vec<(&'static str, String)> {
         let mut errors = Vec::new();
-        // Addresses from DNS are not known yet.
+        // The VIPs' IP version may force version 3. Without VIPs, as before DNS is resolved, the setting counts.
         let version =
             if self.vips.is_empty() { self.version } else { self.advertisement().version };
 
         let (unit, max) = version.interval_field();
-        if !self.interval.as_millis().is_multiple_of(unit.as_millis())
-            || !(unit..=unit * max).contains(&self.interval)
-        {
+        let fits_interval_field = self.interval.as_millis().is_multiple_of(unit.as_millis())
+            && (unit..=unit * max).contains(&self.interval);
+        if !fits_interval_field {
             let expected = match version {
                 Version::V2 => "whole seconds from 1s to 255s; version 3 allows fractions",
                 Version::V3 => "a multiple of 10ms, up to 40950ms",
@@ -238,6 +238,7 @@ impl Group {
         errors
     }
 
+    /// An error for `key` if `address` is a VIP, or not of the advertisements' IP version.
     fn host_address_conflict(
         &self,
         key: &'static str,

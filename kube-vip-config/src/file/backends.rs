@@ -11,7 +11,7 @@ use crate::config::{Backend, BackendOptions, BalancerOptions, NamedBackend, rule
 /// Each is looked up every few seconds.
 const MAX_NAMES: usize = 256;
 
-/// Returns the backends that have an address, and adds the others to `balancer`.
+/// Parses `backends`, and returns those with an IP address. DNS names and per-backend options go into `balancer`.
 pub(super) fn read(
     entry: &Section<'_>,
     port: Option<u16>,
@@ -21,7 +21,8 @@ pub(super) fn read(
     // Go kube-vip writes 0 for an unset port.
     let is_unset = entry.number_is_zero("backendPort");
     let backend_port = if is_unset { None } else { entry.port("backendPort") };
-    let fallback = backend_port.or(port);
+    let default_port = backend_port.or(port);
+    // In a range of ports, a backend without a port listens on the one that the client has used.
     let may_follow_port = balancer.proxy.last_port.is_some() && backend_port.is_none();
 
     let keys =
@@ -35,13 +36,14 @@ pub(super) fn read(
         has_url |= section.text("url").or_else(|| section.text(RAW_URL)).is_some();
 
         let host = host(&section, vips, balancer.is_proxied);
-        let port = if section.has("port") { section.port("port") } else { fallback };
+        let port = if section.has("port") { section.port("port") } else { default_port };
         let weight = section.number("weight", 0, MAX_WEIGHT).unwrap_or(1) as u16;
         let weight = if section.boolean("drain") == Some(true) { 0 } else { weight };
         let options = options(&section, index, may_follow_port, balancer.is_proxied);
 
         let Some((host, port)) = host.zip(port) else { continue };
-        if !seen.insert((host.clone(), port)) {
+        let is_new = seen.insert((host.clone(), port));
+        if !is_new {
             let message = format!(
                 "{host} port {port} is listed twice; remove one, and use `weight` for a larger share"
             );
@@ -66,7 +68,7 @@ pub(super) fn read(
     found
 }
 
-/// `index` is the backend's position in the list.
+/// Parses a backend's optional keys. `index`, its position in the list, ranks a backup.
 fn options(
     section: &Section<'_>,
     index: usize,

@@ -28,6 +28,7 @@ const ALGORITHMS: [(&str, Algorithm); 5] = [
     ("first", Algorithm::First),
 ];
 
+/// Parses a load balancer's optional keys, and reports those that conflict.
 pub(super) fn read(
     entry: &Section<'_>,
     protocol: Option<Protocol>,
@@ -53,6 +54,7 @@ pub(super) fn read(
     options
 }
 
+/// Reports keys that need the TCP proxy or another key, and those that the proxy cannot honour.
 fn reject_conflicts(entry: &Section<'_>, protocol: Option<Protocol>, options: &BalancerOptions) {
     if options.affinity_group.is_some() && !entry.is("sessionAffinity", "ClientIP") {
         entry.problem("affinityGroup", "needs `sessionAffinity: ClientIP`");
@@ -96,6 +98,7 @@ pub(super) fn proxy_protocol(section: &Section<'_>) -> Option<ProxyProtocol> {
     section.choice("proxyProtocol", &[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)])
 }
 
+/// Parses `listen`, without the addresses that a wildcard in it already covers.
 fn listen(entry: &Section<'_>, vips: &[IpAddr], is_ipv6_only: bool) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
     for Located { value: word, .. } in entry.string_list("listen") {
@@ -122,6 +125,7 @@ fn listen(entry: &Section<'_>, vips: &[IpAddr], is_ipv6_only: bool) -> Vec<IpAdd
     addresses.sort_unstable();
     addresses.dedup();
 
+    // `::` covers all IPv6 addresses, and without `ipv6Only` IPv4 too. `0.0.0.0` covers IPv4.
     if addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
         addresses
             .retain(|other| if other.is_ipv4() { is_ipv6_only } else { other.is_unspecified() });
@@ -149,7 +153,7 @@ pub(super) fn reject_loops(
     let ports = balancer.port..=options.proxy.last_port.unwrap_or(balancer.port);
     for (address, port) in backends {
         let is_listener =
-            options.listen.contains(&address) || address.is_loopback() && options.covers(address);
+            options.listen.contains(&address) || (address.is_loopback() && options.covers(address));
         if is_listener && ports.contains(&port) {
             let message = format!(
                 "{address} port {port} is this load balancer's own listener; give the server \

@@ -87,6 +87,7 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
                 continue;
             }
             Kind::Balanced(protocol) => Some(protocol),
+            // The other keys are still read, to report their errors too.
             Kind::Invalid => None,
         };
 
@@ -103,6 +104,7 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
     found
 }
 
+/// Parses a load balancer of type http, claims its name and port, and adds it to `found`.
 fn add_http(entry: &Section<'_>, defaults: &Defaults<'_>, seen: &mut Seen, found: &mut Balancers) {
     let Some(lb) = http::read(entry, defaults) else { return };
 
@@ -149,6 +151,7 @@ impl Seen {
         }
     }
 
+    /// Claims each port of a load balancer on its addresses, and reports the first port that conflicts.
     fn claim_ports(&mut self, entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions) {
         let ports = lb.port..=options.proxy.last_port.unwrap_or(lb.port);
         if options.proxy.last_port.is_some() {
@@ -157,7 +160,8 @@ impl Seen {
             if self.range_sockets > MAX_RANGE_SOCKETS {
                 let message =
                     format!("the ranges need over {MAX_RANGE_SOCKETS} sockets; use fewer ports");
-                return entry.problem("port", message);
+                entry.problem("port", message);
+                return;
             }
         }
 
@@ -188,6 +192,8 @@ impl Seen {
         }
     }
 
+    /// Claims a port on the host's addresses in both IP versions, and reports a conflict. Without `listen`, that means
+    /// all addresses.
     fn claim_host_port(
         &mut self,
         entry: &Section<'_>,
@@ -201,11 +207,14 @@ impl Seen {
             let mut addresses = options.listen.clone();
             addresses.retain(|address| address.is_ipv4() == wildcard.is_ipv4());
 
-            if options.listen.is_empty() || options.covers(wildcard) {
-                other = other.or(self.claim(entry, frontend, None));
+            let previous_user = if options.listen.is_empty() || options.covers(wildcard) {
+                self.claim(entry, frontend, None)
             } else if !addresses.is_empty() {
-                other = other.or(self.claim(entry, frontend, Some(&addresses)));
-            }
+                self.claim(entry, frontend, Some(&addresses))
+            } else {
+                None
+            };
+            other = other.or(previous_user);
         }
 
         if let Some(other) = other {
@@ -214,7 +223,8 @@ impl Seen {
         }
     }
 
-    /// Returns the load balancer that already has one of the addresses. `None` stands for all of them.
+    /// Records `entry` as the user of a port on `addresses`, or on all addresses if that is `None`. Returns the path of
+    /// a load balancer that already uses one of them.
     fn claim(
         &mut self,
         entry: &Section<'_>,
@@ -230,7 +240,8 @@ impl Seen {
 
         let mut other = users.get(&None).cloned();
         for address in addresses {
-            other = other.or(users.insert(Some(*address), entry.path.clone()));
+            let previous_user = users.insert(Some(*address), entry.path.clone());
+            other = other.or(previous_user);
         }
         other
     }
@@ -244,6 +255,8 @@ fn port_in_use(protocol: Protocol, port: u16, place: &str, other: &str) -> Strin
     )
 }
 
+/// Parses a TCP, UDP or SCTP load balancer, and completes its `options`. All keys are read, to report their errors,
+/// before an invalid type or port gives `None`.
 fn load_balancer(
     entry: &Section<'_>,
     protocol: Option<Protocol>,
@@ -278,6 +291,7 @@ fn load_balancer(
         .unwrap_or_default();
 
     let method = forwarding::method(entry);
+    // The kernel must leave a proxied port's packets to the proxy.
     let forwarding = if options.is_proxied { Forwarding::Bypass } else { method };
     let nat_source = forwarding::source(entry, defaults.nat_ports);
     let backends = backends::read(entry, port, defaults.vips, options);
@@ -320,16 +334,17 @@ fn validate(entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions, v
     reject_sctp_port_translation(entry, lb);
     balancer_options::reject_loops(entry, lb, options);
 
-    // The proxy connects across IP versions.
-    let is_plain = !options.is_proxied && options.listen.is_empty() || lb.backends.is_empty();
-    if is_plain && options.names.is_empty() {
+    // The notices could be wrong for the proxy, which connects across IP versions, and before names are resolved.
+    let is_kernel_only = !options.is_proxied && options.listen.is_empty();
+    if (is_kernel_only || lb.backends.is_empty()) && options.names.is_empty() {
         for notice in rules::backend_notices(lb, vips) {
             entry.diagnostics.notice(&entry.path_of("backends"), &notice);
         }
     }
 }
 
-/// Whether the port is on VIPs, and on which. Completes the addresses of the TCP proxy.
+/// Returns whether the port is on VIPs, and on which (`None` is all). It also gives a proxy without addresses the
+/// wildcard, and turns the proxy on for single host addresses.
 fn resolve_binding(
     entry: &Section<'_>,
     defaults: &Defaults<'_>,
@@ -352,6 +367,7 @@ fn resolve_binding(
             !bind_to_vip && options.listen.first().is_some_and(|address| !address.is_unspecified());
         return (bind_to_vip, vips);
     }
+    // A wildcard in `listen` includes VIPs, so the port is on those too.
     (true, Some(covered))
 }
 

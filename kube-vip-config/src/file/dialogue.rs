@@ -46,7 +46,7 @@ fn one_of<'k>(section: &Section<'_>, keys: &[&'k str]) -> Option<(&'k str, Strin
 }
 
 fn send_payload(section: &Section<'_>) -> Option<Vec<u8>> {
-    let (key, text) = one_of(section, &STEP_KEYS[..2])?;
+    let (key, text) = one_of(section, &["send", "sendHex"])?;
     let bytes = if key == "send" { Some(text.into_bytes()) } else { from_hex(&text) };
     if bytes.is_none() {
         section.problem(key, "expected pairs of hexadecimal digits, in quotes");
@@ -60,8 +60,9 @@ pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
     digits.chunks(2).map(|pair| Some((pair[0] * 16 + pair.get(1)?) as u8)).collect()
 }
 
+/// Parses what a step expects or rejects. `expect` is literal text; the other keys are regular expressions.
 pub(super) fn pattern(section: &Section<'_>) -> Option<Pattern> {
-    let (key, text) = one_of(section, &STEP_KEYS[2..])?;
+    let (key, text) = one_of(section, &["expect", "expectRegex", "rejectRegex"])?;
     let regex = if key == "expect" { Pattern::escape(text.as_bytes()) } else { text };
     let pattern = Pattern { regex, is_forbidden: key == "rejectRegex" };
     if let Err(error) = pattern.compile() {
@@ -83,6 +84,7 @@ fn redis_command(words: &[&str]) -> Step {
     Step::Send(format!("*{}\r\n{items}", words.len()).into_bytes())
 }
 
+/// The steps of a Redis check: log in if there is a password, ping, and verify the role if one is set.
 pub(super) fn redis(section: &Section<'_>) -> Vec<Step> {
     let mut steps = Vec::new();
     if let Some((_, password)) = one_of(section, &["password"]) {

@@ -92,6 +92,7 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     let timeout = section.duration("timeout", Duration::from_millis(10)..=*CHECK_PERIODS.end());
     let timeout = timeout.unwrap_or(HealthCheck::TCP.timeout.min(period));
 
+    // An HTTP probe takes the TLS settings for itself. For other types they stay in the options.
     let mut tls = if uses_tls(section, kind) { Some(trust(section)?) } else { None };
     let (probe, test) = match kind {
         "http" | "https" => http(section, tls.take()),
@@ -151,6 +152,7 @@ fn server_name(section: &Section<'_>) -> Option<String> {
     Some(name)
 }
 
+/// What a check of a type other than HTTP does; `None` if it only connects, or is invalid.
 fn test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option<Test> {
     Some(match kind {
         "tls-hello" => Test::TlsHello,
@@ -170,9 +172,11 @@ fn test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option<Test> {
     })
 }
 
+/// Parses an HTTP check into its basic probe, and a test for whatever the probe cannot express.
 fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
     let path = section.text("path").map_or("/".to_owned(), |path| path.value);
-    if !path.starts_with('/') && path != "*" || !is_safe_in_request(&path) {
+    let is_request_target = path.starts_with('/') || path == "*";
+    if !is_request_target || !is_safe_in_request(&path) {
         let message = format!(
             "{} is invalid: expected a path starting with \"/\", up to {MAX_LEN} visible ASCII characters",
             quote(&path)
@@ -202,6 +206,7 @@ fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
     let listed = section.strings("status");
     let mut statuses =
         listed.iter().flat_map(|list| list.split(',')).filter_map(|text| status(section, text));
+    // The probe holds the first range of statuses, and the test the others.
     let probe = HttpProbe { path, host, status: statuses.next().unwrap_or(HEALTHY_STATUSES), tls };
     let test = HttpTest {
         method,

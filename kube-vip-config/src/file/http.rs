@@ -90,6 +90,7 @@ fn backends(entry: &Section<'_>, defaults: &Defaults<'_>) -> Vec<HttpBackend> {
     found
 }
 
+/// Parses an HTTP backend. Its IP address comes from the URL or from `address`, which must agree if both have one.
 fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend> {
     let remedy = "type http sends requests to a URL, like http://192.168.0.1:8080";
     let has_only_raw_url = section.is_blank("url") && !section.is_blank(RAW_URL);
@@ -151,7 +152,8 @@ impl Url {
         }
     }
 
-    /// The error continues a sentence that starts with the URL.
+    /// Parses an HTTP or HTTPS URL without credentials or query. The error continues a sentence that starts with the
+    /// URL.
     fn parse(text: &str) -> Result<Self, &'static str> {
         const INVALID: &str = "is invalid: expected a URL, e.g. http://192.168.0.1:8080";
 

@@ -9,7 +9,7 @@ pub(super) const KEYS: [&str; 5] = ["frontends", "backends", "flows", "halfOpen"
 const MAX_FRONTENDS: u32 = 1 << 20;
 const MAX_BACKENDS: u32 = 1 << 22;
 
-/// Reads `limits`.
+/// Reads `limits`, and raises those of frontends and backends to fit `needs`.
 pub(super) fn read(section: &Section<'_>, needs: &RequiredEntries) -> Limits {
     let configured = Configured::read(section).unwrap_or_default();
 

@@ -127,6 +127,7 @@ impl Overrides {
                         .map(|word| Node { line, value: backend(word, line) });
                     set_balancer(top, "backends", line, Value::List(list.collect()));
                 }
+                // A key alone creates no load balancer; only backends do.
                 Key::Balancer(key) if has_balancer(top) || self.has_backends() => {
                     set_balancer(top, key, line, item.trimmed_text());
                 }
@@ -280,6 +281,7 @@ fn boolean(text: &str) -> Value {
 
 /// Parses a peer list, merging the addresses of entries with the same id.
 fn peers(text: &str, line: u64) -> Vec<Value> {
+    // Each peer's id, port and addresses.
     let mut found: Vec<(&str, Option<&str>, Vec<&str>)> = Vec::new();
     for PeerSpec { id, address, port } in words::list(text).filter_map(PeerSpec::parse) {
         match found.iter_mut().find(|(known, ..)| *known == id) {

@@ -38,17 +38,18 @@ pub(super) fn read(
 
     let mut seen = DistinctPeers::default();
     if let Some(local) = &local {
+        // The first peer cannot be a duplicate, so there is no error to report.
         seen.add(local, "localPeer");
     }
     let mut remote = Vec::new();
-    let mut complete = true;
+    let mut are_all_valid = true;
     for (node, path) in others {
         let Some(entry) = Section::new(node, path, &KEYS, section.diagnostics) else {
-            complete = false;
+            are_all_valid = false;
             continue;
         };
         let Some(peer) = reader.peer(&entry) else {
-            complete = false;
+            are_all_valid = false;
             continue;
         };
 
@@ -58,12 +59,12 @@ pub(super) fn read(
         }
         if let Some((key, refusal)) = seen.add(&peer, &entry.path) {
             entry.problem(key, refusal);
-            complete = false;
+            are_all_valid = false;
         }
         remote.push(peer);
     }
 
-    if !complete {
+    if !are_all_valid {
         return None;
     }
     Some(Peers { local: local?, remote })
@@ -79,12 +80,13 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Parses `localPeer`. A single node, or a VRRP host without peers, may omit it and is then named `host`.
     fn local_peer(&self, top: &Section<'_>, host: &str) -> Option<Peer> {
         if top.has("localPeer") {
             return self.peer(&top.child("localPeer", &KEYS)?);
         }
 
-        let needs_no_address = self.single_node || top.has("vrrp") && top.is_blank("remotePeers");
+        let needs_no_address = self.single_node || (top.has("vrrp") && top.is_blank("remotePeers"));
         if needs_no_address {
             return Some(Peer {
                 id: host.to_owned(),
@@ -108,7 +110,7 @@ impl Reader<'_> {
         Some(Peer { id: id?, addresses: addresses?, port: port?, pods: pods? })
     }
 
-    /// Parses `podCIDR`.
+    /// Parses `podCIDR`; `None` if any entry is invalid.
     fn pods(&self, entry: &Section<'_>) -> Option<Vec<IpNet>> {
         let words = entry.string_list("podCIDR");
         let mut pods: Vec<IpNet> = Vec::new();
@@ -138,6 +140,7 @@ impl Reader<'_> {
         (pods.len() == words.len()).then_some(pods)
     }
 
+    /// Parses a peer's `address`, which may be a list; `None` if it is missing or any entry is invalid.
     fn addresses(&self, entry: &Section<'_>) -> Option<Vec<IpAddr>> {
         if entry.is_blank("address") {
             entry.missing("address", "missing; set the host's own IP address");

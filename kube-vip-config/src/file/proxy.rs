@@ -88,7 +88,7 @@ fn timeouts(entry: &Section<'_>) -> Option<Timeouts> {
     })
 }
 
-/// Reads `port`, and returns the first port. A proxy may have a range.
+/// Reads `port`, which for a proxy may be a range. Returns the first port, and stores the last in `options`.
 pub(super) fn ports(entry: &Section<'_>, options: &mut ProxyOptions) -> Option<u16> {
     let Some((first, last)) = entry.split("port", '-') else { return entry.port("port") };
 

@@ -120,6 +120,7 @@ fn by_vrrp(section: &Section<'_>, vips: &[IpAddr]) -> ParsedElection {
     ParsedElection { election, interfaces, group_options, ..ParsedElection::default() }
 }
 
+/// Parses `quorum` and the secret. Also returns the preferred host ids by VIP.
 fn quorum(
     section: &Section<'_>,
     peers: Option<&Peers>,
@@ -176,6 +177,7 @@ fn preferences(
         return vips.iter().map(|vip| (*vip, ids.clone())).collect();
     };
 
+    // The keys are addresses, so `Section` must accept them all. They are validated below.
     let keys: Vec<&str> = entries.iter().map(|entry| entry.key.as_str()).collect();
     let path = quorum.path_of("prefer");
     let Some(section) = Section::new(node, path, &keys, quorum.diagnostics) else { return found };
@@ -210,6 +212,7 @@ fn host_ids(section: &Section<'_>, key: &str, peers: Option<&Peers>) -> Vec<Stri
     ids
 }
 
+/// Reads the source of the shared secret. After a reported error, the result is only a placeholder.
 fn secret(section: &Section<'_>) -> SecretSource {
     let insecure = section.boolean("insecurePeers").unwrap_or(false);
     let text = section.text("secret").filter(|text| !text.value.is_empty());

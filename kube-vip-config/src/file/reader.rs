@@ -212,6 +212,7 @@ impl<'a> Section<'a> {
 
     /// Reads one of several words.
     pub(super) fn choice<T: Copy>(&self, key: &str, words: &[(&str, T)]) -> Option<T> {
+        // A blank value is no error, and `text` reports one that is not a string.
         self.text(key)?;
         if let Some((_, value)) = words.iter().find(|(word, _)| self.is(key, word)) {
             return Some(*value);
@@ -351,9 +352,16 @@ impl<'a> Section<'a> {
             return None;
         }
 
-        let mut listed = BTreeSet::from_iter(self.addresses(key));
-        let subset = vips.iter().copied().filter(|vip| listed.remove(vip)).collect();
-        if let Some(other) = listed.first() {
+        // The subset keeps the order of `vips`. What remains in `unmatched` is not a VIP.
+        let mut unmatched = BTreeSet::from_iter(self.addresses(key));
+        let mut subset = Vec::new();
+        for vip in vips {
+            if unmatched.remove(vip) {
+                subset.push(*vip);
+            }
+        }
+
+        if let Some(other) = unmatched.first() {
             self.problem(
                 key,
                 format!("{other} is not one of the configured VIPs; add it to `vip`"),
@@ -397,12 +405,12 @@ fn duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut total = Duration::ZERO;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit())?;
-        let number: u32 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
+        let number_end = rest.find(|c: char| !c.is_ascii_digit())?;
+        let number: u32 = rest[..number_end].parse().ok()?;
+        rest = &rest[number_end..];
 
-        let unit = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
-        let millis = match &rest[..unit] {
+        let unit_end = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
+        let unit_millis = match &rest[..unit_end] {
             "ms" => 1,
             "s" => 1_000,
             "m" => 60_000,
@@ -410,8 +418,8 @@ fn duration(text: &str) -> Option<Duration> {
             _ => return None,
         };
 
-        total = total.checked_add(Duration::from_millis(u64::from(number) * millis))?;
-        rest = &rest[unit..];
+        total = total.checked_add(Duration::from_millis(u64::from(number) * unit_millis))?;
+        rest = &rest[unit_end..];
     }
     Some(total)
 }

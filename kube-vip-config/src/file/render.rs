@@ -42,6 +42,7 @@ pub(super) fn file(root: &Node, config: &Config) -> String {
     text
 }
 
+/// Appends a map's entries to `text` as YAML, indented by `depth` levels.
 pub(super) fn keys(text: &mut String, entries: &[Entry], depth: usize) {
     for (index, Entry { key, value, .. }) in entries.iter().enumerate() {
         // A list item's first key follows its dash.
@@ -58,6 +59,7 @@ pub(super) fn keys(text: &mut String, entries: &[Entry], depth: usize) {
                 text.push('\n');
                 list_items(text, list, depth);
             }
+            // These are always quoted, so that YAML never reads their digits as a number.
             Value::Text(password) if key == "password" || key == "sendHex" => {
                 let _ = writeln!(text, " {}", serde_json::json!(password));
             }
@@ -91,6 +93,7 @@ fn scalar(value: &Value) -> String {
     }
 }
 
+/// Whether YAML needs no quotes around the text.
 fn is_plain(text: &str) -> bool {
     const WORDS: [&str; 9] = ["true", "false", "yes", "no", "on", "off", "null", "y", "n"];
 

@@ -18,6 +18,7 @@ pub(super) fn read(top: &Section<'_>, vips: &[IpAddr]) -> Vec<VipRoute> {
         .collect()
 }
 
+/// Parses one route. Its `vip` may be omitted if the file has only one.
 fn route(section: &Section<'_>, vips: &[IpAddr]) -> Option<VipRoute> {
     let [vip] = section.subset("vip", vips).as_deref().unwrap_or(vips)[..] else {
         section.problem("vip", "expected the one VIP that the route follows");
@@ -27,6 +28,7 @@ fn route(section: &Section<'_>, vips: &[IpAddr]) -> Option<VipRoute> {
     let gateway = section.address("via");
     let source = section.address("source");
     let text = section.required_text("to", "set a network, or default")?.value;
+    // `default` has the IP version of the gateway, or else of the VIP.
     let destination = match (section.is("to", "default"), gateway.unwrap_or(vip)) {
         (true, IpAddr::V4(_)) => IpNet::new(Ipv4Addr::UNSPECIFIED.into(), 0).ok(),
         (true, IpAddr::V6(_)) => IpNet::new(Ipv6Addr::UNSPECIFIED.into(), 0).ok(),

@@ -48,17 +48,18 @@ pub(super) fn read_tree(
 ) -> Result<Config, ConfigError> {
     let diagnostics = Diagnostics::default();
     let known: Vec<&str> = keys::names().chain(retired::keys()).collect();
-    let complete = Section::new(root, String::new(), &known, &diagnostics).and_then(|section| {
+    let parsed = Section::new(root, String::new(), &known, &diagnostics).and_then(|section| {
         let config = config(&section, host)?;
         retired::notices(&section);
         Some(config)
     });
 
-    let single_node = complete.as_ref().is_none_or(|config| config.single_node);
+    // Without a configuration, errors that depend on `singleNode` are not reported.
+    let single_node = parsed.as_ref().is_none_or(|config| config.single_node);
     let (found, mut notices) = diagnostics.into_parts();
     let mut problems = given.problems(single_node);
     problems.extend(found.into_iter().map(|problem| given.name(problem)));
-    match complete {
+    match parsed {
         Some(mut config) if problems.is_empty() => {
             notices.extend(given.notices(root));
             config.notices = notices;
@@ -68,8 +69,10 @@ pub(super) fn read_tree(
     }
 }
 
-/// Reads every key before failing, to report all errors. Returns `None` only after recording one.
+/// Builds the configuration from the top-level keys. It reads every key before failing, to report all errors, and
+/// returns `None` only after recording one.
 fn config(section: &Section<'_>, host: &str) -> Option<Config> {
+    // The instance, interface and local peer are filled in at the end.
     let placeholder = Peer { id: String::new(), addresses: Vec::new(), port: 0, pods: Vec::new() };
     let mut config = Config::new(String::new(), String::new(), placeholder);
     keys::read(section, &mut config);
@@ -114,6 +117,7 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
 
     let Peers { local, remote } = peers?;
     let (interface, mut uplinks) = interfaces?;
+    // The interfaces of VRRP groups and their VIPs are uplinks too.
     for name in ownership.interfaces.values() {
         if !uplinks.contains(name) {
             uplinks.push(name.clone());
@@ -137,6 +141,7 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     })
 }
 
+/// Adds a notice if there are VIPs and load balancers, but none of those has `bindToVip` or `listen`.
 fn report_if_none_on_vip(
     section: &Section<'_>,
     config: &Config,
@@ -159,6 +164,7 @@ fn report_if_none_on_vip(
 fn vips(section: &Section<'_>) -> (Vec<IpAddr>, Vec<IpNet>) {
     let mut words = section.string_list("vip");
     let mut subnets = Vec::new();
+    // A prefix length is split off, so that only the address remains. `/0` stays, and is refused as an address.
     for word in &mut words {
         if let Ok(subnet) = word.value.parse::<IpNet>()
             && subnet.prefix_len() > 0

@@ -30,7 +30,8 @@ pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
         }
     }
 
-    if names.len() != words.len() || names.is_empty() {
+    let are_all_valid = names.len() == words.len();
+    if !are_all_valid || names.is_empty() {
         return None;
     }
     let primary = names.remove(0);

@@ -16,8 +16,9 @@ pub(super) fn arguments(settings: &Settings) -> Vec<String> {
     let mut arguments = vec!["manager".to_owned()];
     for value in settings.values() {
         let Some(flag) = value.setting.flag else { continue };
-        let is_ignored = value.text.is_empty() && value.setting.empty == Empty::ButForVariable;
-        let needs_flag = is_ignored || value.setting.variable.is_none();
+        let is_ignored_as_variable =
+            value.text.is_empty() && value.setting.empty == Empty::ButForVariable;
+        let needs_flag = is_ignored_as_variable || value.setting.variable.is_none();
 
         if needs_flag && value.origin != Origin::Default {
             arguments.push(format!("--{flag}={}", value.text));
@@ -192,6 +193,7 @@ impl List<'_> {
         }
     }
 
+    /// Adds the Raft settings. The secret comes by `secretKeyRef` if the Pod can reference its Secret.
     fn add_raft(&mut self, options: &Options) {
         self.add_changed(&[
             "vip_leaderelectiontype",

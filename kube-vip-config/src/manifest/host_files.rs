@@ -67,6 +67,7 @@ pub fn mount_host_paths(object: &mut Value, paths: &[String]) {
     }
 }
 
+/// Adds read-only mounts of the host's `paths` to a Pod spec, unless it has them already.
 pub(super) fn mount(spec: &mut Value, paths: &[String]) {
     if paths.is_empty() {
         return;
@@ -91,6 +92,7 @@ pub(super) fn mount(spec: &mut Value, paths: &[String]) {
         mounts.push(json!({ "name": name, "mountPath": path, "readOnly": true }));
     }
 
+    // The volumes of replaced mounts are no longer needed.
     volumes.retain(|volume| mounts.iter().any(|mount| mount["name"] == volume["name"]));
     spec["volumes"] = volumes.into();
     spec["containers"][0]["volumeMounts"] = mounts.into();

@@ -58,6 +58,7 @@ pub fn install_narrow(
     Ok(documents)
 }
 
+/// Validates the address pools, and builds their ConfigMap; `None` if there are none, and none are needed.
 fn config_map(
     settings: &Settings,
     pools: &BTreeMap<String, String>,
@@ -87,8 +88,10 @@ fn config_map(
     })))
 }
 
+/// The DaemonSet that runs an agent on every node, named after the installation.
 fn agents(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
-    let mut agents = daemonset(settings, options, false)?;
+    let is_control_plane_only = false;
+    let mut agents = daemonset(settings, options, is_control_plane_only)?;
 
     // Under its usual name, this DaemonSet would replace the control plane's.
     let name = json!(settings.installation().object_name());

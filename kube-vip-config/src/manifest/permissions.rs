@@ -44,19 +44,20 @@ struct Requirements {
 impl Requirements {
     fn of(settings: &Settings) -> Self {
         let is_on = |name| settings.is_on(name);
-        let is_explicit = is_on("cp_enable") || is_on("svc_enable");
+        // If neither use is named, the roles must allow both.
+        let is_use_unknown = !is_on("cp_enable") && !is_on("svc_enable");
         Self {
-            services: !is_explicit || is_on("svc_enable"),
-            balances: !is_explicit
+            services: is_use_unknown || is_on("svc_enable"),
+            balances: is_use_unknown
                 || is_on("svc_enable")
                 || is_on("lb_enable")
                 || is_on("vip_wireguard")
                 || is_raft(settings),
             routes: is_on("bgp_enable") || is_on("vip_routingtable"),
-            looks_for_pods: !is_explicit || settings.takeover() != Takeover::Implied,
-            labels: !is_explicit || is_on("enable_node_labeling"),
-            elects_each: !is_explicit
-                || is_on("svc_enable") && PER_SERVICE_LEASES.into_iter().any(is_on),
+            looks_for_pods: is_use_unknown || settings.takeover() != Takeover::Implied,
+            labels: is_use_unknown || is_on("enable_node_labeling"),
+            elects_each: is_use_unknown
+                || (is_on("svc_enable") && PER_SERVICE_LEASES.into_iter().any(is_on)),
         }
     }
 }
@@ -159,6 +160,7 @@ pub(super) fn leases(
     features: &[Feature],
     breadth: Breadth<'_>,
 ) -> BTreeMap<String, Vec<Value>> {
+    // The main role then allows all Leases already.
     if Requirements::of(settings).elects_each {
         return BTreeMap::new();
     }
@@ -201,7 +203,7 @@ fn lease_names(settings: &Settings, features: &[Feature], breadth: Breadth<'_>) 
         names.extend(SERVICE_STORES.iter().map(|(store, _)| installation.store(store)));
     }
 
-    if has_services || settings.is_on("vip_ddns") && !is_raft(settings) {
+    if has_services || (settings.is_on("vip_ddns") && !is_raft(settings)) {
         names.push(installation.store(DHCP_STORE));
     }
     if features.contains(&Feature::Egress) {

@@ -59,6 +59,7 @@ pub(super) fn annotate(metadata: &mut Value, options: &Options) {
     }
 }
 
+/// The Pod spec that the static Pod and the DaemonSet share.
 pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
     let volumes = volumes(settings, options);
     let mut container = json!({
@@ -154,6 +155,7 @@ impl<'a> Volume<'a> {
     }
 }
 
+/// The host paths that the agent needs: its kubeconfig, those for eBPF, and the Raft state.
 fn volumes<'a>(settings: &'a Settings, options: &Options) -> Vec<Volume<'a>> {
     let mut volumes = Vec::new();
     if !options.in_cluster {
@@ -184,6 +186,7 @@ fn volumes<'a>(settings: &'a Settings, options: &Options) -> Vec<Volume<'a>> {
     volumes
 }
 
+/// The container's `securityContext`. `bpf` allows it to load eBPF programs.
 fn security(settings: &Settings, bpf: bool) -> Value {
     // Go kube-vip sets sysctls in masquerade mode.
     if !bpf && settings.text("lb_fwdmethod") == "masquerade" {

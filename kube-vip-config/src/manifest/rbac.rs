@@ -86,6 +86,7 @@ fn with_implied(settings: &Settings, requested: &[Feature]) -> Vec<Feature> {
     features
 }
 
+/// A Role with its binding for each use of Secrets: Raft, BGP peers, MetalLB's passwords and WireGuard.
 fn secret_roles(account: &Account<'_>, settings: &Settings, features: &[Feature]) -> Vec<Value> {
     let mut documents = Vec::new();
     if features.contains(&Feature::Raft) {

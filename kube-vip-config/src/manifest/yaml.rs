@@ -15,6 +15,7 @@ pub fn to_yaml(documents: &[Value]) -> String {
     texts.collect::<Vec<_>>().join("---\n")
 }
 
+/// Appends a value as YAML. Its first line continues the current one, and the others are indented by `depth` levels.
 fn write(text: &mut String, value: &Value, depth: usize) {
     match value {
         Value::Object(map) if !map.is_empty() => entries(text, map, depth),
@@ -87,8 +88,9 @@ fn is_unprintable(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
+/// Whether YAML reads the text as this same string without quotes.
 fn is_plain(text: &str) -> bool {
-    const WORDS: [&str; 11] =
+    const RESERVED_WORDS: [&str; 11] =
         ["true", "false", "yes", "no", "on", "off", "null", "y", "n", "~", "<<"];
 
     let mut chars = text.chars();
@@ -101,12 +103,12 @@ fn is_plain(text: &str) -> bool {
     // Quote strings that resemble numbers, times or dates. IPv6 addresses, and strings with two dots such as IPv4
     // addresses and versions, are safe.
     let is_address = text.contains("::") && text.parse::<Ipv6Addr>().is_ok();
-    let is_number = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
+    let looks_like_number = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))
         && text.chars().all(|c| c.is_ascii_hexdigit() || "+-._: xoXOtTzZiInN".contains(c))
         && text.matches('.').count() < 2;
 
     starts_plainly
-        && (is_address || !is_number)
+        && (is_address || !looks_like_number)
         // YAML document markers.
         && !text.starts_with("---")
         && !text.starts_with("...")
@@ -114,7 +116,7 @@ fn is_plain(text: &str) -> bool {
         && !text.contains(": ")
         && !text.contains(" #")
         && !text.chars().any(is_unprintable)
-        && !WORDS.contains(&text.to_ascii_lowercase().as_str())
+        && !RESERVED_WORDS.contains(&text.to_ascii_lowercase().as_str())
 }
 
 #[cfg(test)]

@@ -72,7 +72,8 @@ impl File {
         Self { problems, ..Self::default() }
     }
 
-    /// `prefix` is the path of the map that holds the entries, with a final dot.
+    /// Records the settings in a map and its nested maps, and a notice for each other key. `name` is the file's, and
+    /// `prefix` is the map's path with a final dot.
     fn add_entries(&mut self, name: &str, prefix: &str, entries: &[Entry]) {
         for Entry { key, line, value } in entries {
             let path = format!("{prefix}{key}");
@@ -205,6 +206,7 @@ fn router(entries: &[Entry]) -> Result<String, String> {
         };
     }
 
+    // Colons separate the fields, so an IPv6 address needs brackets.
     let address = &mut words[0];
     if address.contains(':') && !address.starts_with('[') && !address.starts_with("unnumbered:") {
         *address = format!("[{address}]");
@@ -225,6 +227,8 @@ fn router_options(entries: &[Entry]) -> Result<String, String> {
     Ok(options.join(";"))
 }
 
+/// Converts a peer's `bfd` to a boolean or timers.
+///
 /// Anything but a switch or timers would be read as the end of the last option, which may contain colons.
 fn router_bfd(node: &Node) -> Result<String, String> {
     let text = word(node)?;

@@ -66,7 +66,8 @@ impl Settings {
     fn warn_about_addresses(&self, lines: &mut Vec<String>) {
         let mut vips =
             words::list(self.text("address")).chain(words::list(self.text("vip_address")));
-        if self.is_on("vip_ddns") && !(self.is_on("cp_enable") && vips.any(looks_like_a_name)) {
+        let has_dns_name = self.is_on("cp_enable") && vips.any(looks_like_a_name);
+        if self.is_on("vip_ddns") && !has_dns_name {
             lines.push(format!(
                 "{}: has no effect without a DNS name in address",
                 self.value("vip_ddns").place()

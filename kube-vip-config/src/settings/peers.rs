@@ -6,7 +6,8 @@ use crate::text::{quote, words};
 
 /// Parses a list of `id:address[:port]`. Fails at the first invalid entry.
 pub(super) fn named_peers(text: &str, default_port: u16) -> Result<Vec<Peer>, String> {
-    if let Some(message) = peer_list_error(text, false) {
+    let is_local = false;
+    if let Some(message) = peer_list_error(text, is_local) {
         return Err(message);
     }
 

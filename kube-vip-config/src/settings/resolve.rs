@@ -118,6 +118,7 @@ fn is_set(words: &Words, name: &str) -> bool {
     find(words, name).is_some_and(|text| !text.is_empty())
 }
 
+/// A setting's value from its flag, if that is given. The values of a list's flags are joined.
 fn flag(setting: &Setting, flags: &Words) -> Option<(String, Origin)> {
     let name = setting.flag?;
     let texts = find_all(flags, name);
@@ -147,6 +148,7 @@ fn canonical(kind: Kind, text: &str) -> Result<String, String> {
         },
         Kind::Number(min, max) => match text.parse::<i64>() {
             Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
+            // The message omits bounds that are only those of the type.
             _ if min < 0 => Err(format!("{shown} is invalid: expected an integer")),
             _ if max >= i32::MAX.into() => {
                 Err(format!("{shown} is invalid: expected an integer of at least {min}"))
@@ -239,6 +241,7 @@ fn mistyped_variable(name: &str, known: &[&str]) -> Option<String> {
 }
 
 impl Settings {
+    /// A setting's value from its variable or an alias. It is ignored, with a notice, unless its gate variable is set.
     fn read_variable(&mut self, setting: &Setting, variables: &Words) -> Option<(String, Origin)> {
         let mut names = setting.variable.iter().chain(setting.also).copied();
         let (text, origin) = names.find_map(|name| {

@@ -90,14 +90,16 @@ pub fn routers(text: &str, usual: OtherFamily) -> Result<Vec<Router>, Vec<String
     if problems.is_empty() { Ok(found) } else { Err(problems) }
 }
 
+/// Parses one entry in the format of [`FORM`]. Its options may override `other`, the default next hop selection.
 fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
     let (address, rest) = split_address(entry)?;
     // Go kube-vip v0.9 and v1.0 put options after a slash, and have no port field.
-    let (rest, slashed) = match rest.find("/mpbgp_") {
+    let (rest, legacy_options) = match rest.find("/mpbgp_") {
         Some(slash) => (&rest[..slash], &rest[slash + 1..]),
         None => (rest, ""),
     };
     let mut fields = rest.splitn(5, ':');
+    // Missing fields are empty.
     let [asn, password, multihop, port, rest] = [(); 5].map(|()| fields.next().unwrap_or_default());
 
     let remote_as = match (asn.trim(), &address) {
@@ -120,8 +122,10 @@ fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
     }
 
     let (options, timers) = split_bfd(rest);
-    for option in
-        options.split(';').chain(slashed.split(';')).filter(|option| !option.trim().is_empty())
+    for option in options
+        .split(';')
+        .chain(legacy_options.split(';'))
+        .filter(|option| !option.trim().is_empty())
     {
         set_option(&mut router, &mut other, option)?;
     }
@@ -139,7 +143,8 @@ fn split_bfd(text: &str) -> (&str, &str) {
 
     let is_option = last.contains('=');
     let looks_like_bfd = last.contains(';') || matches!(last, "true" | "false");
-    let has_empty_field = options.is_empty() || last.is_empty() && !options.ends_with(':');
+    // A final `::` is the end of an IPv6 address, not an empty field.
+    let has_empty_field = options.is_empty() || (last.is_empty() && !options.ends_with(':'));
     if !is_option && (looks_like_bfd || has_empty_field) { (options, last) } else { (text, "") }
 }
 
@@ -162,7 +167,8 @@ fn split_address(entry: &str) -> Result<(RouterAddress, &str), String> {
         };
     }
 
-    if first.len() <= 4 && first.chars().all(|c| c.is_ascii_hexdigit()) && rest.contains(':') {
+    let is_ipv6_group = first.len() <= 4 && first.chars().all(|c| c.is_ascii_hexdigit());
+    if is_ipv6_group && rest.contains(':') {
         return Err("an IPv6 address needs brackets, like [fd00::1]:65000".to_owned());
     }
     Ok((RouterAddress::Numbered(router_address(first)?), rest))
@@ -186,6 +192,7 @@ pub fn system(text: &str) -> Result<u32, String> {
     parse_in_range(text, 1, u32::MAX)
 }
 
+/// Applies one `key=value` option to the router, or to `other` if it selects next hops.
 fn set_option(router: &mut Router, other: &mut OtherFamily, option: &str) -> Result<(), String> {
     let (written, text) = option.split_once('=').unwrap_or((option, ""));
     let key = written.trim().to_ascii_lowercase();
@@ -222,6 +229,7 @@ fn set_known_option(
     Ok(())
 }
 
+/// Parses `key`, `!key`, `key=value`, `key==value` or `key!=value`.
 fn parse_label_term(text: &str) -> Result<LabelTerm, String> {
     let (key, value, negated) = match text.split_once('=') {
         Some((key, value)) => {

@@ -48,7 +48,8 @@ pub(crate) fn peer_list_error(text: &str, is_local: bool) -> Option<String> {
                 quote(word)
             ));
         };
-        if ports.insert(id, port).is_some_and(|before| before != port) {
+        let earlier_port = ports.insert(id, port);
+        if earlier_port.is_some_and(|earlier| earlier != port) {
             let shown = quote(id);
             return Some(format!("{shown} has two ports; use one port for all its addresses"));
         }

@@ -80,6 +80,7 @@ fn reword(message: &str) -> String {
         return format!("the key {} appears twice; remove one of them", quote(key));
     }
 
+    // "ecursive reference" lacks its first letter, to match in either case.
     let has = |part: &str| message.contains(part);
     let reworded = if has("Documents {") || has("multiple documents") {
         "there is a second document (---); keep one"

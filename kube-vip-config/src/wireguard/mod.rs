@@ -59,6 +59,7 @@ pub fn parse(bytes: &[u8], reserved: &[(IpNet, String)]) -> (Vec<Tunnel>, Vec<St
     (tunnels, errors)
 }
 
+/// Parses the Secret like [`parse`], and also returns each tunnel's options and the warnings.
 #[doc(hidden)]
 pub fn parse_secret(bytes: &[u8], reserved: &[(IpNet, String)]) -> Secret {
     let mut secret = Secret::default();
@@ -88,6 +89,7 @@ pub fn parse_secret(bytes: &[u8], reserved: &[(IpNet, String)]) -> Secret {
 }
 
 impl Secret {
+    /// Parses and validates a tunnel, and adds it with a firewall mark that no other has, if one is left.
     fn add_tunnel(&mut self, entry: &Entry, reserved: &[(IpNet, String)]) -> Result<(), String> {
         let (tunnel, mut options) = tunnel(entry)?;
         check(&tunnel, &self.tunnels, reserved)?;
@@ -103,6 +105,7 @@ impl Secret {
     }
 }
 
+/// A warning for a tunnel's first unknown field. It shows the name only if that cannot be a pasted key.
 fn unknown_field(tunnel: &Entry) -> Option<String> {
     let Value::Map(fields) = &tunnel.value.value else { return None };
     let Entry { key, line, .. } =
@@ -116,6 +119,7 @@ fn unknown_field(tunnel: &Entry) -> Option<String> {
     Some(format!("tunnel {} (line {line}): unknown field{shown} is ignored; {remedy}", tunnel.key))
 }
 
+/// The top-level entries, one for each tunnel. At least one must be a map.
 fn entries(bytes: &[u8]) -> Result<Vec<Entry>, String> {
     let text = decode(bytes).ok_or("invalid text encoding; use UTF-8")?;
     let root = yaml::parse(&text).map_err(|error| syntax_error(&text, error.line))?;
@@ -151,6 +155,7 @@ fn is_interface_name(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
+/// Parses one tunnel's fields, and fails at the first that is missing or invalid.
 fn tunnel(entry: &Entry) -> Result<(Tunnel, TunnelOptions), String> {
     let Value::Map(fields) = &entry.value.value else {
         return Err("expected its fields, indented below it".to_owned());
@@ -207,6 +212,7 @@ fn field<T>(
         .ok_or_else(|| format!("missing {name}; expected {expected}"))
 }
 
+/// Reads a field with `read`; `None` if it is absent or empty. `expected` describes a valid value in the error.
 fn optional<T>(
     fields: &[Entry],
     name: &str,
@@ -296,6 +302,8 @@ fn port(value: &Value) -> Option<u16> {
     number(value).filter(|port| !matches!(port, 0 | 253..=255))
 }
 
+/// Refuses a tunnel with equal keys, a network that overlaps `reserved` or its hub, or a VIP, port or session that one
+/// of the `others` has.
 fn check(tunnel: &Tunnel, others: &[Tunnel], reserved: &[(IpNet, String)]) -> Result<(), String> {
     let Tunnel { vip, listen_port, .. } = tunnel;
     if tunnel.private_key == tunnel.peer_public_key {

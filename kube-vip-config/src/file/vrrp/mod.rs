@@ -55,7 +55,8 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 const HOUR: Duration = Duration::from_secs(3600);
 const MAX_GROUPS: usize = 255;
 
-/// Returns the groups, and the interface of each VIP that names one.
+/// Parses the groups, which must have each VIP exactly once. Also returns the interface of each VIP that is not on the
+/// primary one.
 pub(super) fn read(
     top: &Section<'_>,
     vips: &[IpAddr],
@@ -77,15 +78,26 @@ pub(super) fn read(
     for (node, path) in nodes {
         let Some(section) = Section::new(node, path, &KEYS, top.diagnostics) else { continue };
         let mut group = group(&section, vips);
-        group.interface.take_if(|name| Some(&*name) == primary.as_ref());
+        // The primary interface is always written as `None`, so that interfaces can be compared.
+        if group.interface == primary {
+            group.interface = None;
+        }
 
-        if !ids.insert((group.id, group.interface.clone(), group.is_ipv4())) {
+        let is_new_id = ids.insert((group.id, group.interface.clone(), group.is_ipv4()));
+        if !is_new_id {
             section.problem(
                 "id",
                 format!("{} is used twice on one interface; choose another", group.id),
             );
         }
-        if let Some(vip) = group.vips.iter().filter(|vip| !unassigned.remove(*vip)).min() {
+        let mut in_other_groups = BTreeSet::new();
+        for vip in &group.vips {
+            let was_unassigned = unassigned.remove(vip);
+            if !was_unassigned {
+                in_other_groups.insert(*vip);
+            }
+        }
+        if let Some(vip) = in_other_groups.first() {
             section.problem(
                 "vip",
                 format!("{vip} is already in another group; list each group's own VIPs"),
@@ -110,6 +122,7 @@ pub(super) fn read(
     (groups, interfaces)
 }
 
+/// Parses one group, which has all VIPs unless it lists its own, and reports settings that conflict.
 fn group(section: &Section<'_>, all_vips: &[IpAddr]) -> Group {
     if !section.has("id") {
         section.missing("id", "missing; set the same number from 1 to 255 on all hosts");

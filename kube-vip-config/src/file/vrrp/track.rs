@@ -24,6 +24,7 @@ pub(super) fn read(group: &Section<'_>) -> Vec<Tracker> {
     nodes.into_iter().filter_map(|(node, path)| tracker(group, node, path)).collect()
 }
 
+/// Parses one tracker. Its keys decide the kind: an interface, a command, a process, or else a server.
 fn tracker(group: &Section<'_>, node: &Node, path: String) -> Option<Tracker> {
     let (mut keys, read_target): (Vec<&str>, ReadTarget) = if has_key(node, "interface") {
         (vec!["interface"], interface)
@@ -64,6 +65,8 @@ fn script(section: &Section<'_>) -> Option<(String, Tracked)> {
     Some((command.program.clone(), Tracked::Command { command, period, fall, rise }))
 }
 
+/// Parses a process tracker, and returns its default name with it. It runs as a health check, whose address is only a
+/// placeholder.
 fn process(section: &Section<'_>) -> Option<(String, Tracked)> {
     let name = section.required_text("process", "set the process's name")?.value;
     let test = Test::Process {

@@ -24,6 +24,7 @@ impl Reader<'_> {
         }
     }
 
+    /// Reads `cp_preferred_node` and its failback delay, and refuses them where they cannot work.
     pub(super) fn preferred_node(&mut self, plane: &ControlPlane) -> Option<PreferredNode> {
         let name = self.non_empty("cp_preferred_node").map(|name| name.trim().to_lowercase());
         let failback = self.non_zero_seconds("cp_failback_seconds");
@@ -100,6 +101,7 @@ impl Reader<'_> {
         })
     }
 
+    /// Reads the `vrrp_*` settings into one group with all of the control plane's VIPs.
     fn vrrp(&mut self, mode: Mode, vips: &[IpAddr]) -> Group {
         let settings = self.settings;
         if mode != Mode::Arp || settings.is_on("vip_ddns") {

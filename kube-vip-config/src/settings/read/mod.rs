@@ -74,6 +74,7 @@ impl Reader<'_> {
         let settings = self.settings;
         let mode = self.mode();
         let control_plane = settings.is_on("cp_enable").then(|| self.control_plane(mode));
+        // With both ARP and BGP, the control plane uses ARP and the Services use BGP.
         let has_bgp = settings.is_on("bgp_enable") && matches!(mode, Mode::Arp | Mode::Bgp);
         // Services need Kubernetes Leases, so other elections disable them.
         let by_lease =
@@ -194,6 +195,7 @@ impl Reader<'_> {
             .map_or(XdpMode::Auto, |(_, mode)| *mode)
     }
 
+    /// The enabled announcement mode. After a reported error, the result only lets validation continue.
     fn mode(&mut self) -> Mode {
         let modes = [
             ("vip_arp", Mode::Arp),
@@ -205,6 +207,7 @@ impl Reader<'_> {
 
         match enabled.collect::<Vec<_>>()[..] {
             [(_, mode)] => mode,
+            // This is the only valid pair: Services may use BGP beside ARP.
             [(_, Mode::Arp), (_, Mode::Bgp)] if self.settings.is_on("svc_enable") => Mode::Arp,
             [] => {
                 let message = "no announcement mode is enabled; set --arp, --bgp, --table or \
@@ -265,7 +268,7 @@ impl Reader<'_> {
         let is_routed = settings.is_on("bgp_enable") || settings.is_on("vip_routingtable");
         !is_routed
             || settings.is_on("vip_arp")
-            || settings.is_on("bgp_enable") && settings.is_on("vip_leaderelection")
+            || (settings.is_on("bgp_enable") && settings.is_on("vip_leaderelection"))
             || settings.text("vip_leaderelectiontype") != "kubernetes"
     }
 
@@ -337,6 +340,7 @@ impl Reader<'_> {
         }
     }
 
+    /// Reads the Lease that `setting` names, with the common timers. `annotations` is a JSON object, or empty.
     fn lease(&mut self, setting: &str, annotations: &str) -> Lease {
         let settings = self.settings;
         let text = settings.text(setting);
@@ -435,9 +439,9 @@ impl Reader<'_> {
         let settings = self.settings;
         // A tunnel must follow its Service's Pods under policy Local.
         let elect_each = settings.is_on("svc_election") || mode == Mode::WireGuard;
-        // As in Go kube-vip.
-        let elected =
-            !mode.is_routed() || mode == Mode::RoutingTable && settings.is_on("vip_leaderelection");
+        // As in Go kube-vip, all nodes announce routed addresses, except in table mode with leader election.
+        let elected = !mode.is_routed()
+            || (mode == Mode::RoutingTable && settings.is_on("vip_leaderelection"));
 
         Services {
             announce: mode.announce(),

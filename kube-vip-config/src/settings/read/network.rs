@@ -17,6 +17,7 @@ impl Reader<'_> {
         Dhcp { families, attempts: self.settings.number("dhcp_backoff_attempts") }
     }
 
+    /// Whether the control plane's DNS `names` get their addresses by DHCP. Refuses what would prevent that.
     pub(super) fn ddns(&mut self, mode: Mode, names: &[String]) -> bool {
         if !self.settings.is_on("vip_ddns") || names.is_empty() {
             return false;

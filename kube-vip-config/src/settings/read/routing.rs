@@ -19,6 +19,7 @@ const UNICAST: u8 = 1;
 const ROUTE_TYPES: [u8; 5] = [UNICAST, 2, 6, 7, 8];
 
 impl Reader<'_> {
+    /// Reads the BGP speaker and its routers, of which there must be at least one source.
     pub(super) fn bgp(&mut self) -> Bgp {
         let mut other_family = OtherFamily::default();
         for name in ["mpbgp_nexthop", "mpbgp_ipv4", "mpbgp_ipv6"] {
@@ -26,6 +27,7 @@ impl Reader<'_> {
         }
 
         let listed = routers(self.settings.text("bgp_peers"), other_family);
+        // An invalid list has its own errors, and must not be reported as missing too.
         let is_listed = listed.as_ref().map_or(true, |all| !all.is_empty());
         let mut routers = listed.unwrap_or_else(|problems| {
             for problem in problems {
@@ -70,6 +72,7 @@ impl Reader<'_> {
         Some(Router { password, ttl, ..Router::new(address, remote_as) })
     }
 
+    /// Reads this host's side of the BGP sessions, and refuses settings that conflict.
     fn speaker(&mut self) -> Speaker {
         let hold_time = self.seconds("bgp_hold_time");
         if matches!(hold_time.as_secs(), 1 | 2 | 65536..) {
@@ -86,7 +89,7 @@ impl Reader<'_> {
         let restart_time = self.non_zero_seconds("bgp_graceful_restart_time");
         let elections = ["vip_arp", "svc_election", "per_service_election_on_demand"];
         let elects = elections.iter().any(|name| self.settings.is_on(name))
-            || self.settings.is_on("cp_enable") && self.elects_control_plane();
+            || (self.settings.is_on("cp_enable") && self.elects_control_plane());
         if restart_time.is_some() && elects {
             let message = "conflicts with leader election: routers would keep stale routes";
             self.refuse("bgp_graceful_restart_time", message);

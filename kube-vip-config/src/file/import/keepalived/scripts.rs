@@ -113,7 +113,7 @@ fn add_notify_keys(
             && let Some(state) = keyword.strip_prefix("notify_")
         {
             lines.extend(notify(sync_group, keyword, context, draft)?);
-            // A sync group's general script runs for each state, with keepalived's arguments: type, name, state, priority.
+            // A sync group's general script runs for each state, with keepalived's four arguments.
             if let Some(line) = notify(sync_group, "notify", context, draft)? {
                 let arguments =
                     shell_words::join(["GROUP", sync_group.peek(1), &state.to_uppercase(), "0"]);
