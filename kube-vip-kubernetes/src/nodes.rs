@@ -106,6 +106,17 @@ fn keep_own_peer(node: &mut Object, own_key: &str) {
     };
 }
 
+/// The Node's annotations that are among [`annotation::KEYS`].
+fn read_peer_annotations(object: &Object) -> PeerAnnotations {
+    let mut peers = PeerAnnotations::new();
+    for key in annotation::KEYS {
+        if let Some(text) = object.annotations().get(key) {
+            peers.insert(key, text.clone());
+        }
+    }
+    peers
+}
+
 fn peer_annotations<'de, D: Deserializer<'de>>(input: D) -> Result<PeerAnnotations, D::Error> {
     let mut saved = BTreeMap::<String, String>::deserialize(input)?;
     let keys = annotation::KEYS.into_iter().chain([ONLY_CORDONED, WITHOUT_NETWORK]);
@@ -137,12 +148,7 @@ impl Cached for Node {
         let is_cordoned =
             spec.unschedulable || spec.taints.iter().any(|taint| taint.effect == "NoExecute");
 
-        let mut peers = PeerAnnotations::new();
-        for key in annotation::KEYS {
-            if let Some(text) = object.annotations().get(key) {
-                peers.insert(key, text.clone());
-            }
-        }
+        let mut peers = read_peer_annotations(object);
         // These flags are stored as keys of `peers`, because a new field would break struct
         // literals.
         if lacks_network {

@@ -108,14 +108,7 @@ impl Writer {
     /// Updates this Node's labels, and removes from other Nodes those of the Services that this one
     /// serves exclusively.
     async fn write(&mut self, managed: &Managed) -> kube::Result<()> {
-        for (name, _) in provided(managed) {
-            let is_new = self.written.insert(name.clone());
-            if is_new && key(name).is_none() {
-                warn!(
-                    "no node label for Service {name}: NAME.NAMESPACE exceeds {MAX_NAME} characters"
-                );
-            }
-        }
+        self.note_services(managed);
 
         let api: Api<Node> = Api::all(self.server.client().await?);
         let mut selection = ListParams::default();
@@ -147,6 +140,18 @@ impl Writer {
 
         self.written = provided(managed).map(|(name, _)| name.clone()).collect();
         Ok(())
+    }
+
+    /// Remembers the Services that may get a label, and warns once about each whose name is too long.
+    fn note_services(&mut self, managed: &Managed) {
+        for (name, _) in provided(managed) {
+            let is_new = self.written.insert(name.clone());
+            if is_new && key(name).is_none() {
+                warn!(
+                    "no node label for Service {name}: NAME.NAMESPACE exceeds {MAX_NAME} characters"
+                );
+            }
+        }
     }
 
     /// The changes that bring this Node's `labels` to the desired state; `None` removes a label.

@@ -313,13 +313,7 @@ impl LeaseProtocol {
     fn new(client: Client, settings: Settings, group: Option<Membership>, now: Duration) -> Self {
         let Settings { lease, name, annotations, timing, fenced, number, service, .. } =
             settings.clone();
-        let owner = service.map(|(name, uid)| OwnerReference {
-            api_version: "v1".to_owned(),
-            kind: "Service".to_owned(),
-            name: name.to_string(),
-            uid: uid.to_string(),
-            ..OwnerReference::default()
-        });
+        let owner = service.map(|(name, uid)| service_reference(&name, &uid));
 
         let seed = RandomState::new().build_hasher().finish();
         let changes = Box::pin(changes(&settings).fuse());
@@ -385,6 +379,17 @@ impl LeaseProtocol {
         }
         let since = *self.forbidden.get_or_insert(now);
         now.saturating_sub(since) < FORBIDDEN_GRACE
+    }
+}
+
+/// Names a Service as the owner of a Lease, which is then deleted with it.
+fn service_reference(name: &str, uid: &str) -> OwnerReference {
+    OwnerReference {
+        api_version: "v1".to_owned(),
+        kind: "Service".to_owned(),
+        name: name.to_owned(),
+        uid: uid.to_owned(),
+        ..OwnerReference::default()
     }
 }
 

@@ -211,21 +211,10 @@ impl ShardChecker {
             let record = record_of(lease);
             let holder = record.holder.clone();
 
-            let is_first_shard = name == self.shards.first.name;
-            let number = if is_first_shard {
-                shard_count(lease)
-            } else {
-                match self.shards.number_of(&name) {
-                    Some(number) if !holder.is_empty() => number,
-                    _ => continue,
-                }
-            };
-            if number == self.shards.number {
-                continue;
-            }
+            let Some(number) = self.differing_count(lease, &name, &holder) else { continue };
 
             // The other shards stop counting once their record has been unchanged for a whole term.
-            if !is_first_shard {
+            if name != self.shards.first.name {
                 let since = match self.others.remove(&name) {
                     Some((known, since)) if known == record => since,
                     _ => now,
@@ -245,6 +234,17 @@ impl ShardChecker {
 
         self.others = others;
         (conflict, expired)
+    }
+
+    /// The shard count that a Lease was written with, if it is not this host's. Only the first
+    /// shard counts without a holder.
+    fn differing_count(&self, lease: &Lease, name: &str, holder: &str) -> Option<u32> {
+        let number = if name == self.shards.first.name {
+            shard_count(lease)
+        } else {
+            self.shards.number_of(name).filter(|_| !holder.is_empty())?
+        };
+        (number != self.shards.number).then_some(number)
     }
 }
 

@@ -243,11 +243,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         };
 
         self.release_ended(&mut registry, &claims).await;
-        // A yielded address must not be inherited from a released entry, which would skip the
-        // probe.
-        for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_none()) {
-            entry.addresses.retain(|address| !self.yielded.contains(address));
-        }
+        self.disinherit_yielded(&mut registry);
         self.drop_taken(&registry, &mut claims);
         let NewAddresses { cleared, unchecked } =
             self.drop_unchecked(&registry, &grants, &mut claims);
@@ -265,12 +261,25 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
 
         self.cleared.clear();
+        self.grant(&claims);
+        Ok(unchecked)
+    }
+
+    /// Removes the addresses that were given back to another host from the released entries, because
+    /// inheriting them would skip the probe.
+    fn disinherit_yielded(&self, registry: &mut Registry) {
+        for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_none()) {
+            entry.addresses.retain(|address| !self.yielded.contains(address));
+        }
+    }
+
+    /// Grants the claims that the registry has accepted.
+    fn grant(&self, claims: &[Claim]) {
         let mut ownership = self.ownership.lock();
         ownership.refresh();
-        for claim in &claims {
+        for claim in claims {
             ownership.commit(claim);
         }
-        Ok(unchecked)
     }
 
     /// Removes the new addresses from `claims` that may still have a legacy owner.
@@ -429,26 +438,10 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
         let mut free = addresses.clone();
         for (address, name) in &legacy_leases {
-            let obstacle = match leases.get(name) {
-                None => format!("failed to read Lease {name}, which may cover {address}"),
-                // The Lease does not exist.
-                Some(None) => continue,
-                Some(Some(lease)) => {
-                    let is_abandoned =
-                        lease.record.holder.is_empty() && !self.legacy.may_have_standbys();
-                    if is_abandoned
-                        || !self.expiry.is_in_legacy_use(name, lease, &self.timing, &read_period)
-                    {
-                        continue;
-                    }
-                    format!(
-                        "waiting for older agents to release {address}, which their Lease {name} may cover; finish the \
-                         update, or set another svc_leasename if they are a separate installation"
-                    )
-                }
-            };
-            free.remove(address);
-            self.obstacle.get_or_insert(obstacle);
+            if let Some(obstacle) = self.legacy_obstacle(address, name, &leases, &read_period) {
+                free.remove(address);
+                self.obstacle.get_or_insert(obstacle);
+            }
         }
 
         if free.is_empty() {
@@ -466,6 +459,30 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         let now = self.now();
         self.cleared.extend(free.iter().map(|address| (*address, now)));
         !free.is_empty() && !self.is_full
+    }
+
+    /// Describes why a legacy agent may still answer for `address` under the Lease `name`, if one may.
+    fn legacy_obstacle(
+        &mut self,
+        address: &IpAddr,
+        name: &LeaseName,
+        leases: &Leases,
+        read_period: &Range<Duration>,
+    ) -> Option<String> {
+        let Some(lease) = leases.get(name) else {
+            return Some(format!("failed to read Lease {name}, which may cover {address}"));
+        };
+        // A Lease that does not exist covers nothing.
+        let lease = lease.as_ref()?;
+
+        let is_abandoned = lease.record.holder.is_empty() && !self.legacy.may_have_standbys();
+        if is_abandoned || !self.expiry.is_in_legacy_use(name, lease, &self.timing, read_period) {
+            return None;
+        }
+        Some(format!(
+            "waiting for older agents to release {address}, which their Lease {name} may cover; finish the \
+             update, or set another svc_leasename if they are a separate installation"
+        ))
     }
 
     async fn read_leases(&mut self, names: BTreeSet<LeaseName>) -> (Leases, Range<Duration>) {

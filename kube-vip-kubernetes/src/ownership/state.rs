@@ -232,6 +232,18 @@ impl<K: Kernel> Ownership<K> {
             return is_new;
         }
 
+        self.start_kept_tenure(lease, uid, term, registry)
+    }
+
+    /// Starts a tenure that the Lease's record does not back, and grants it the addresses that it
+    /// inherits. Returns whether the tenure runs.
+    fn start_kept_tenure(
+        &mut self,
+        lease: &LeaseName,
+        uid: &str,
+        term: Term,
+        registry: Option<&str>,
+    ) -> bool {
         let entry = registry.and_then(|text| Registry::latest_entry(text, lease));
         // Without the Lease's UID, the registry's entry supplies it.
         let uid = match &entry {
@@ -449,21 +461,26 @@ impl<K: Kernel> Ownership<K> {
             }
         }
 
-        // The claim's other addresses are granted now. A moving one keeps its grant and its epoch.
+        // The claim's other addresses are granted now.
         for address in addresses.iter().filter(|address| !granted.contains(address)) {
             if !assigned.contains(address) || self.legacy_companion(address).is_some() {
                 self.has_surplus = true;
                 continue;
             }
-            if let Some(old) = self.moving.remove(address) {
-                self.state(&old).granted.remove(address);
-                self.has_surplus = true;
-            } else {
-                self.grants.insert(*address, term.epoch);
-            }
-            self.state(lease).granted.insert(*address);
-            self.extend(address, term);
+            self.grant(lease, address, term);
         }
+    }
+
+    /// Grants an address under `lease`. One that moves from another Lease keeps its grant and its epoch.
+    fn grant(&mut self, lease: &LeaseName, address: &IpAddr, term: Term) {
+        if let Some(old) = self.moving.remove(address) {
+            self.state(&old).granted.remove(address);
+            self.has_surplus = true;
+        } else {
+            self.grants.insert(*address, term.epoch);
+        }
+        self.state(lease).granted.insert(*address);
+        self.extend(address, term);
     }
 
     /// A companion Lease under which a legacy agent answers for the address.

@@ -264,13 +264,6 @@ impl Cached for Service {
             return None;
         }
 
-        let mut families: Vec<Family> =
-            spec.ip_families.iter().filter_map(|family| Family::read(family)).collect();
-        if families.is_empty() {
-            // Services from before dual-stack support have no `ipFamilies`.
-            families.push(Family::V4);
-        }
-
         let ingress = &status.load_balancer.ingress;
         let ingress_ips = ingress.iter().filter_map(|entry| entry.ip.as_ref()?.parse().ok());
         let pool = annotation(object, "kube-vip.io/pool")
@@ -289,10 +282,21 @@ impl Cached for Service {
             ignored: ignore.and_then(|text| boolean(&text)) == Some(true),
             class: spec.load_balancer_class.clone(),
             ports: spec.ports.iter().filter_map(|port| u16::try_from(port.port?).ok()).collect(),
-            families,
+            families: ip_families(object),
             needs_all: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
             ingress_ips: ingress_ips.collect(),
             assignment,
         })
     }
+}
+
+/// The Service's IP families, of which there is at least one.
+fn ip_families(object: &Object) -> Vec<Family> {
+    let mut families: Vec<Family> =
+        object.spec.ip_families.iter().filter_map(|family| Family::read(family)).collect();
+    if families.is_empty() {
+        // Services from before dual-stack support have no `ipFamilies`.
+        families.push(Family::V4);
+    }
+    families
 }

@@ -150,18 +150,9 @@ impl<W: Wanted> Writer<W> {
             let (due, rate_limit_ends, contested) = self.due(&updates.borrow_and_update());
             self.report(contested).await;
 
-            // A larger backlog indicates a failover, whose Lease writes must go first.
-            if due.len() <= MAX_CONCURRENT_WRITES {
-                backlog_since = None;
-            } else {
-                // Drop the snapshot, which would keep the old version of every updated Service in memory.
-                self.compared = Compared::default();
-                let failover_settled =
-                    *backlog_since.get_or_insert_with(Instant::now) + FAILOVER_DELAY;
-                if Instant::now() < failover_settled {
-                    sleep_until(failover_settled).await;
-                    continue;
-                }
+            if let Some(until) = self.postpone_backlog(due.len(), &mut backlog_since) {
+                sleep_until(until).await;
+                continue;
             }
 
             for batch in due.chunks(MAX_CONCURRENT_WRITES) {
@@ -183,6 +174,24 @@ impl<W: Wanted> Writer<W> {
                 () = sleep_until(next_attempt.unwrap_or_else(Instant::now)), if next_attempt.is_some() => {}
             }
         }
+    }
+
+    /// Returns until when the due writes must wait, if they do not fit into one batch. Such a backlog
+    /// indicates a failover, whose Lease writes must go first.
+    fn postpone_backlog(
+        &mut self,
+        due_writes: usize,
+        backlog_since: &mut Option<Instant>,
+    ) -> Option<Instant> {
+        if due_writes <= MAX_CONCURRENT_WRITES {
+            *backlog_since = None;
+            return None;
+        }
+
+        // Drop the snapshot, which would keep the old version of every updated Service in memory.
+        self.compared = Compared::default();
+        let failover_settled = *backlog_since.get_or_insert_with(Instant::now) + FAILOVER_DELAY;
+        (Instant::now() < failover_settled).then_some(failover_settled)
     }
 
     /// When the first of the attempted writes may be repeated.

@@ -16,6 +16,31 @@ pub fn job(
     overrides: &Overrides,
 ) -> Vec<Value> {
     let image = overrides.image.as_deref().unwrap_or(default_image);
+    let arguments = arguments(namespace, daemon_set, image, timeout_seconds, overrides);
+
+    // The DaemonSet's name is cut so that the result fits in 63 characters.
+    let name = format!("{daemon_set:.53}-uninstall");
+    let pod = pod_spec(&name, image, &arguments, overrides);
+
+    // The Job has no time to live, because Flux would create it again after each expiry.
+    let mut documents = permissions(namespace, &name);
+    documents.push(json!({
+        "apiVersion": "batch/v1",
+        "kind": "Job",
+        "metadata": { "name": name, "namespace": namespace },
+        "spec": { "backoffLimit": 2, "template": { "spec": pod } },
+    }));
+    documents
+}
+
+/// The command line of the Job's container.
+fn arguments(
+    namespace: &str,
+    daemon_set: &str,
+    image: &str,
+    timeout_seconds: u32,
+    overrides: &Overrides,
+) -> Vec<String> {
     let mut arguments = vec![
         "uninstall".to_owned(),
         daemon_set.to_owned(),
@@ -33,10 +58,17 @@ pub fn job(
     for secret in &overrides.pull_secrets {
         arguments.push(format!("--image-pull-secret={secret}"));
     }
+    arguments
+}
 
-    // The DaemonSet's name is cut so that the result fits in 63 characters.
-    let name = format!("{daemon_set:.53}-uninstall");
-    let pod = json!({
+/// The spec of the Job's unprivileged Pod.
+fn pod_spec(
+    service_account: &str,
+    image: &str,
+    arguments: &[String],
+    overrides: &Overrides,
+) -> Value {
+    json!({
         "containers": [{
             "name": "uninstall",
             "image": image,
@@ -58,22 +90,12 @@ pub fn job(
         "imagePullSecrets": references(&overrides.pull_secrets),
         "nodeSelector": { "kubernetes.io/os": "linux" },
         "restartPolicy": "Never",
-        "serviceAccountName": name,
+        "serviceAccountName": service_account,
         "tolerations": [
             { "key": "node-role.kubernetes.io/control-plane", "operator": "Exists" },
             { "key": "CriticalAddonsOnly", "operator": "Exists" },
         ],
-    });
-
-    // The Job has no time to live, because Flux would create it again after each expiry.
-    let mut documents = permissions(namespace, &name);
-    documents.push(json!({
-        "apiVersion": "batch/v1",
-        "kind": "Job",
-        "metadata": { "name": name, "namespace": namespace },
-        "spec": { "backoffLimit": 2, "template": { "spec": pod } },
-    }));
-    documents
+    })
 }
 
 /// The Job's ServiceAccount, and its Role and ClusterRole with their bindings.

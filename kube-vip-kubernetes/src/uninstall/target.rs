@@ -216,16 +216,11 @@ fn cleanup_template(agent: &Value, container: &Value) -> Value {
     let run_dir_variable = named(&container["env"], "KUBE_VIP_RUN_DIR");
     let run_dir = run_dir_variable.map_or(RUN_DIR, |variable| text(&variable["value"]));
 
-    // Keep only the mounts that contain the BPF file system or the run directory.
-    let mut mounts = Vec::new();
-    let mut volumes = Vec::new();
-    for mount in items(&container["volumeMounts"]) {
-        let path = text(&mount["mountPath"]);
-        if Path::new(BPFFS).starts_with(path) || Path::new(run_dir).starts_with(path) {
-            mounts.push(mount);
-            volumes.extend(named(&agent["spec"]["volumes"], text(&mount["name"])));
-        }
-    }
+    let mounts = state_mounts(container, run_dir);
+    let mut volumes: Vec<_> = mounts
+        .iter()
+        .filter_map(|mount| named(&agent["spec"]["volumes"], text(&mount["name"])))
+        .collect();
     volumes.dedup();
 
     let mut cleanup = json!({
@@ -257,6 +252,18 @@ fn cleanup_template(agent: &Value, container: &Value) -> Value {
         template["metadata"]["annotations"][format!("{APP_ARMOR}/{CLEANUP}")] = profile.clone();
     }
     template
+}
+
+/// The container's mounts that contain the BPF file system or the run directory.
+fn state_mounts<'a>(container: &'a Value, run_dir: &str) -> Vec<&'a Value> {
+    let mut mounts = Vec::new();
+    for mount in items(&container["volumeMounts"]) {
+        let path = text(&mount["mountPath"]);
+        if Path::new(BPFFS).starts_with(path) || Path::new(run_dir).starts_with(path) {
+            mounts.push(mount);
+        }
+    }
+    mounts
 }
 
 pub(super) fn copy_fields(from: &Value, to: &mut Value, keys: &[&str]) {

@@ -209,20 +209,7 @@ impl LeaderState {
         if !cluster.vips.contains_key(&vip) {
             return Err(MoveError::NoSuchVip(vip));
         }
-        let Some((to, host)) = cluster.named(name) else {
-            return Err(MoveError::NoSuchHost(name.to_owned()));
-        };
-
-        if host.drained {
-            return Err(MoveError::Drained(name.to_owned()));
-        }
-        if !self.asks(to, now) {
-            return Err(MoveError::Silent(name.to_owned()));
-        }
-        let candidates = self.candidates(cluster, now);
-        if !candidates.iter().any(|candidate| candidate.node == to && candidate.can_hold(&vip)) {
-            return Err(MoveError::Unfit { host: name.to_owned(), vip });
-        }
+        let to = self.destination(vip, name, cluster, now)?;
 
         let assignment = cluster.assignments.get(&vip);
         let is_there_already = assignment.is_some_and(|assignment| assignment.node == to);
@@ -237,6 +224,31 @@ impl LeaderState {
             moving.asked = true;
         }
         Ok(())
+    }
+
+    /// Finds the host `name`, and checks that it can hold `vip` now.
+    fn destination(
+        &self,
+        vip: IpAddr,
+        name: &str,
+        cluster: &Cluster,
+        now: Boot,
+    ) -> Result<NodeId, MoveError> {
+        let Some((to, host)) = cluster.named(name) else {
+            return Err(MoveError::NoSuchHost(name.to_owned()));
+        };
+
+        if host.drained {
+            return Err(MoveError::Drained(name.to_owned()));
+        }
+        if !self.asks(to, now) {
+            return Err(MoveError::Silent(name.to_owned()));
+        }
+        let candidates = self.candidates(cluster, now);
+        if !candidates.iter().any(|candidate| candidate.node == to && candidate.can_hold(&vip)) {
+            return Err(MoveError::Unfit { host: name.to_owned(), vip });
+        }
+        Ok(to)
     }
 
     /// Shifts the hosts' request times by any time for which this host has stalled.

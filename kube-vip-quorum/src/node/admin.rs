@@ -12,6 +12,7 @@ use super::wire::{Request, Response};
 use super::{Inner, established};
 use crate::cluster::{Cluster, Command, Host, LeaderTerm, NodeId, Refused, Vip};
 use crate::grant::{LeaderState, MoveError};
+use crate::raft::Applied;
 use crate::transport::{CallError, Lane};
 
 /// An admin command for the leader.
@@ -111,13 +112,7 @@ impl Inner {
             _ => None,
         };
 
-        // Until a leader has applied an entry of its own term, its state may lack committed entries.
-        let applied = self.applied.borrow().clone();
-        let tenure = self.lead().as_ref().map(LeaderState::id);
-        if tenure.is_none() || applied.tenure != tenure {
-            return Err(not_leading());
-        }
-
+        let applied = self.applied_as_leader()?;
         let cluster = &applied.cluster;
         match command {
             AdminCommand::Move { vip, host } => self.move_to(*vip, host).await,
@@ -142,16 +137,37 @@ impl Inner {
             }
             AdminCommand::Vips(vips) => self.write(Command::Vips(vips.clone())).await,
             AdminCommand::Describe { node, host } => {
-                let known = cluster.hosts.get(node);
-                if known.is_none() && !self.voters().contains(*node) {
-                    return Err(AdminError::Refused("the host is not a cluster member".to_owned()));
-                }
-
-                let drained = known.is_some_and(|known| known.drained);
-                let host = Host { drained, ..host.clone() };
+                let host = self.host_record(cluster, *node, host)?;
                 self.write(Command::Host { node: *node, host }).await
             }
         }
+    }
+
+    /// The applied state, if this host leads and has applied all committed entries.
+    fn applied_as_leader(&self) -> Result<Applied, AdminError> {
+        // Until a leader has applied an entry of its own term, its state may lack committed entries.
+        let applied = self.applied.borrow().clone();
+        let tenure = self.lead().as_ref().map(LeaderState::id);
+        if tenure.is_none() || applied.tenure != tenure {
+            return Err(not_leading());
+        }
+        Ok(applied)
+    }
+
+    /// A member's new record: its `description` of itself, and the drain that `cluster` has for it.
+    fn host_record(
+        &self,
+        cluster: &Cluster,
+        node: NodeId,
+        description: &Host,
+    ) -> Result<Host, AdminError> {
+        let known = cluster.hosts.get(&node);
+        if known.is_none() && !self.voters().contains(node) {
+            return Err(AdminError::Refused("the host is not a cluster member".to_owned()));
+        }
+
+        let drained = known.is_some_and(|known| known.drained);
+        Ok(Host { drained, ..description.clone() })
     }
 
     /// Moves a VIP, retrying while the target is unresponsive, since it may only be busy.

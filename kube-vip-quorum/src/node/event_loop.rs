@@ -34,17 +34,23 @@ struct LoopState {
     predecessor: Option<NodeId>,
 }
 
+impl LoopState {
+    /// The first heartbeat and the first grant request are due at once.
+    fn new(now: Boot) -> Self {
+        Self {
+            next_heartbeat: now,
+            next_request: now,
+            heartbeats: 0,
+            follows: None,
+            assigned: Vec::new(),
+            predecessor: None,
+        }
+    }
+}
+
 /// Runs until the task is aborted or Raft stops.
 pub(super) async fn run(inner: Arc<Inner>) {
-    let now = inner.clock.now();
-    let mut state = LoopState {
-        next_heartbeat: now,
-        next_request: now,
-        heartbeats: 0,
-        follows: None,
-        assigned: Vec::new(),
-        predecessor: None,
-    };
+    let mut state = LoopState::new(inner.clock.now());
     let mut applied = inner.applied.clone();
     let mut metrics = inner.raft.server_metrics();
 
@@ -85,28 +91,14 @@ impl Inner {
         let interval = self.settings.timing.heartbeat;
         self.sync_peer_clients();
 
-        let follows = self.store.follows();
-        if follows != state.follows {
-            if let Some(LeaderTerm { leader, .. }) = follows
-                && leader != self.store.node()
-            {
-                state.predecessor = Some(leader);
-            }
-            state.follows = follows;
-            state.next_request = now;
-        }
+        self.note_leader(state, now);
         let has_term_begun = self.sync_leadership(state.predecessor, now);
         if has_term_begun {
             state.next_heartbeat = now;
         }
 
         let applied = self.applied.borrow().clone();
-        let assigned: Vec<_> = applied.cluster.of(self.store.node()).collect();
-        let has_released = self.release_unassigned(&applied);
-        if has_released || assigned != state.assigned {
-            state.assigned = assigned;
-            state.next_request = now;
-        }
+        self.sync_assignments(state, &applied, now);
 
         if now >= state.next_heartbeat {
             state.next_heartbeat = now.plus(interval);
@@ -117,12 +109,36 @@ impl Inner {
         if now >= state.next_request {
             let delay = if self.awaits_grant(&applied, now) { interval / 4 } else { interval };
             state.next_request = now.plus(delay);
-            self.request_grants(follows);
+            self.request_grants(state.follows);
         }
 
         self.canvass(now).await;
         self.plan();
         self.publish();
+    }
+
+    /// Notes a change of the leader that this host follows, which makes a grant request due.
+    fn note_leader(&self, state: &mut LoopState, now: Boot) {
+        let follows = self.store.follows();
+        if follows != state.follows {
+            if let Some(LeaderTerm { leader, .. }) = follows
+                && leader != self.store.node()
+            {
+                state.predecessor = Some(leader);
+            }
+            state.follows = follows;
+            state.next_request = now;
+        }
+    }
+
+    /// Releases the VIPs that are no longer assigned to this host. Any change makes a grant request due.
+    fn sync_assignments(&self, state: &mut LoopState, applied: &Applied, now: Boot) {
+        let assigned: Vec<_> = applied.cluster.of(self.store.node()).collect();
+        let has_released = self.release_unassigned(applied);
+        if has_released || assigned != state.assigned {
+            state.assigned = assigned;
+            state.next_request = now;
+        }
     }
 
     /// How long the event loop may sleep before a request, a heartbeat, an expiry or an election is due.

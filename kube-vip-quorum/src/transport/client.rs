@@ -309,33 +309,36 @@ async fn write_requests(
             }
         }
 
-        // The response timeout starts with the first open request, and again after each message from the peer.
         let heard = *lock(last_heard);
         let is_waiting = !lock(pending).is_empty();
-        if !is_waiting {
-            waiting_since = None;
-        } else if waiting_since.is_none_or(|since| since <= heard) {
-            waiting_since = Some(Instant::now());
-        }
+        waiting_since = is_waiting.then(|| response_timeout_start(waiting_since, heard));
+        let Some(deadline) = next_deadline(lane, waiting_since, heard) else { return };
 
-        let response_deadline = waiting_since.map(|since| since + lane.response_timeout());
-        if response_deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-            return;
-        }
-        if lane == Lane::Aside && !is_waiting && heard.elapsed() >= IDLE_TIMEOUT {
-            return;
-        }
-
-        // Only the lane for application messages closes when it is idle. For the others, the idle timer has no effect.
-        let idle_since = if lane == Lane::Aside { heard } else { Instant::now() };
         tokio::select! {
             job = jobs.recv() => match job {
                 Some(job) => next = Some(job),
                 None => return,
             },
-            () = sleep_until(response_deadline.unwrap_or(idle_since + IDLE_TIMEOUT)) => {}
+            () = sleep_until(deadline) => {}
         }
     }
+}
+
+/// When the response timeout started: with the first open request, and again after the peer was last `heard`.
+fn response_timeout_start(previous: Option<Instant>, heard: Instant) -> Instant {
+    previous.filter(|since| *since > heard).unwrap_or_else(Instant::now)
+}
+
+/// When the response timeout or, without an open request, the idle timeout ends. `None` if it has ended.
+fn next_deadline(lane: Lane, waiting_since: Option<Instant>, heard: Instant) -> Option<Instant> {
+    let now = Instant::now();
+    let deadline = match waiting_since {
+        Some(since) => since + lane.response_timeout(),
+        None if lane == Lane::Aside => heard + IDLE_TIMEOUT,
+        // Only the lane for application messages closes when it is idle.
+        None => now + IDLE_TIMEOUT,
+    };
+    (now < deadline).then_some(deadline)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

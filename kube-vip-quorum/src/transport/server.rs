@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -172,14 +172,7 @@ async fn serve(
                 handler.handle(peer, message.body)
             };
 
-            let answers = answers.clone();
-            running.spawn(async move {
-                if let Some(body) = answer.await {
-                    let answer = Message { kind: Kind::Answer, number: message.number, body };
-                    let _ = answers.send(answer).await;
-                }
-                drop(permit);
-            });
+            spawn_answer(&mut running, answer, message.number, answers.clone(), permit);
         }
     };
 
@@ -190,6 +183,23 @@ async fn serve(
     if let Err(error) = ended {
         tracing::debug!(peer = peer.name, %error, "peer connection closed");
     }
+}
+
+/// Awaits the `answer` to request `number` in a task, which queues it in `answers` and then frees the request's `permit`.
+fn spawn_answer(
+    running: &mut JoinSet<()>,
+    answer: ResponseFuture,
+    number: u64,
+    answers: mpsc::Sender<Message>,
+    permit: OwnedSemaphorePermit,
+) {
+    running.spawn(async move {
+        if let Some(body) = answer.await {
+            let answer = Message { kind: Kind::Answer, number, body };
+            let _ = answers.send(answer).await;
+        }
+        drop(permit);
+    });
 }
 
 impl Acceptor {

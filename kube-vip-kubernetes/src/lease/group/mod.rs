@@ -315,6 +315,17 @@ impl Group {
             self.next_heartbeat = self.next_heartbeat.min(now + HEARTBEAT);
         }
 
+        let claims = self.send_claims(leases, now);
+
+        self.signs_of_life = self.signs_of_life.saturating_sub(1);
+        self.next_message = now + REPEAT_INTERVAL;
+        let seeks_missing_agents = self.kept() > 0 && self.members.is_incomplete(now);
+        self.next_search = if seeks_missing_agents { now + SEARCH_INTERVAL } else { Duration::MAX };
+        Some(Message { has_api: self.offers_api(), claims })
+    }
+
+    /// Returns this agent's claims to `leases`, and notes that they are being sent.
+    fn send_claims(&mut self, leases: BTreeSet<LeaseId>, now: Duration) -> Vec<(LeaseId, Claim)> {
         let mut claims = Vec::new();
         for lease in leases {
             let Some(seat) = self.seats.get_mut(&lease) else { continue };
@@ -330,12 +341,7 @@ impl Group {
                 }
             }
         }
-
-        self.signs_of_life = self.signs_of_life.saturating_sub(1);
-        self.next_message = now + REPEAT_INTERVAL;
-        let seeks_missing_agents = self.kept() > 0 && self.members.is_incomplete(now);
-        self.next_search = if seeks_missing_agents { now + SEARCH_INTERVAL } else { Duration::MAX };
-        Some(Message { has_api: self.offers_api(), claims })
+        claims
     }
 
     /// Brings the next heartbeat forward to `time`, unless the cluster's size has slowed the heartbeats.

@@ -197,17 +197,7 @@ impl Succession {
             self.first_read.get_or_insert(step.now.boot);
         }
 
-        // A new release in the record ends the rival's claim, in case its own message was lost. A `Kept`
-        // claim is exempt, because the record may have used the same epoch for another holder.
-        if let Some(record) = self.record()
-            && previous_record.as_ref() != Some(record)
-            && record.is_released_by_holder()
-            && let Some(rival) = &mut step.seat.rival
-            && rival.claim.kind != ClaimKind::Kept
-            && !is_newer(rival.claim.epoch, record.transitions)
-        {
-            rival.claim.kind = ClaimKind::Released;
-        }
+        self.note_release(step, previous_record.as_ref());
         step.seat.is_foreign = self.record().is_some_and(|Record { holder, .. }| {
             !holder.is_empty() && *holder != self.candidate.name && !step.members.contains(holder)
         });
@@ -218,6 +208,20 @@ impl Succession {
                 Action::Withdraw => self.revoke(step),
                 Action::Ask(_) => step.actions.push(action),
             }
+        }
+    }
+
+    /// Ends the rival's claim if the record newly shows a release, in case its own message was lost.
+    fn note_release(&self, step: &mut Step<'_>, previous_record: Option<&Record>) {
+        // A `Kept` claim is exempt, because the record may have used the same epoch for another holder.
+        if let Some(record) = self.record()
+            && previous_record != Some(record)
+            && record.is_released_by_holder()
+            && let Some(rival) = &mut step.seat.rival
+            && rival.claim.kind != ClaimKind::Kept
+            && !is_newer(rival.claim.epoch, record.transitions)
+        {
+            rival.claim.kind = ClaimKind::Released;
         }
     }
 

@@ -320,7 +320,6 @@ impl Succession {
             return Ok(());
         }
 
-        let now = step.now.boot;
         if tenure.confirmed.is_none() && step.has_reached(tenure.start + TAKEOVER_TIMEOUT) {
             return Err(ClaimKind::Released);
         }
@@ -328,22 +327,29 @@ impl Succession {
             return Ok(());
         }
 
-        let until = match tenure.confirmed {
-            Some(until) => until,
-            None if tenure.is_acknowledged(step) => {
-                tenure.kept_since = Some(now);
-                now + self.full_term()
-            }
-            None => {
-                // Look again soon for the majority's acknowledgement.
-                step.wake_at(now + TAKEOVER_DELAY / 10);
-                return Ok(());
-            }
-        };
+        let Some(until) = self.begin_first_term(step, tenure) else { return Ok(()) };
         tenure.offer(step, until);
         step.wake_at(until);
 
         self.keep(step, tenure)
+    }
+
+    /// Returns the end of the tenure's first term, which either the record or a majority must back.
+    /// `None` means that neither does yet.
+    fn begin_first_term(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Option<Duration> {
+        let now = step.now.boot;
+        match tenure.confirmed {
+            Some(until) => Some(until),
+            None if tenure.is_acknowledged(step) => {
+                tenure.kept_since = Some(now);
+                Some(now + self.full_term())
+            }
+            None => {
+                // Look again soon for the majority's acknowledgement.
+                step.wake_at(now + TAKEOVER_DELAY / 10);
+                None
+            }
+        }
     }
 
     /// Whether a deposed owner's fence may be open although its agent has fallen silent.
@@ -447,17 +453,7 @@ impl Succession {
             return Err(ClaimKind::Displaced);
         }
 
-        // This host's view is outdated while only other agents reach the API server.
-        let is_outdated = !step.seat.has_api && step.members.has_api(now, None);
-        tenure.outdated_since = is_outdated.then(|| tenure.outdated_since.unwrap_or(now));
-        // An agent with the API server has not taken the Lease in time, so its Service may be gone.
-        let is_unwanted = tenure.outdated_since.is_some_and(|since| since + term * 3 / 2 <= now);
-        // This host's own API server is down, and another one has returned.
-        let is_worse =
-            is_outdated && self.candidate.waits && step.seat.has_better_owner(now, step.members);
-        if is_unwanted || is_worse {
-            return Err(ClaimKind::Released);
-        }
+        self.release_if_outdated(step, tenure)?;
 
         // Only agents that were heard after the announcement can be expected to know of it.
         let interval = retry.min(term / 5);
@@ -469,6 +465,26 @@ impl Succession {
         }
         step.wake_at(now + interval);
 
+        Ok(())
+    }
+
+    /// Tracks how long only other agents have reached the API server. An error ends the tenure,
+    /// because that has lasted too long or one of them is a better owner.
+    fn release_if_outdated(&self, step: &Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
+        let now = step.now.boot;
+        let term = self.full_term();
+
+        // This host's view is outdated while only other agents reach the API server.
+        let is_outdated = !step.seat.has_api && step.members.has_api(now, None);
+        tenure.outdated_since = is_outdated.then(|| tenure.outdated_since.unwrap_or(now));
+        // An agent with the API server has not taken the Lease in time, so its Service may be gone.
+        let is_unwanted = tenure.outdated_since.is_some_and(|since| since + term * 3 / 2 <= now);
+        // This host's own API server is down, and another one has returned.
+        let is_worse =
+            is_outdated && self.candidate.waits && step.seat.has_better_owner(now, step.members);
+        if is_unwanted || is_worse {
+            return Err(ClaimKind::Released);
+        }
         Ok(())
     }
 

@@ -359,6 +359,12 @@ impl Succession {
             return self.retry(step, RETRY_AFTER_CHECK);
         }
 
+        self.take_if_receiving(step, since)
+    }
+
+    /// Takes the Lease without its record, after no host has answered the link check that began at
+    /// `since`.
+    fn take_if_receiving(&mut self, step: &mut Step<'_>, since: Duration) -> Phase {
         // An unanswered check proves nothing if this host itself receives nothing.
         let has_heard = std::mem::take(&mut self.attempt.has_heard);
         let can_receive = has_heard || !self.attempt.was_deaf && self.hears_network(step, since);

@@ -63,48 +63,8 @@ pub(super) fn allocate<'a>(
     addresses.taken.extend(addresses.reserved.iter().map(|address| (*address, Taken::Whole)));
 
     // All addresses in use are marked as taken before any new one is allocated.
-    let mut waiting = Vec::new();
-    let mut allocated = Vec::new();
-    for (name, service) in services {
-        let is_own_service = is_ours(service);
-        let is_managed = is_own_service && service.stays;
-        let with_new_request =
-            if is_managed { service.assignment.with_changed_request() } else { None };
-        let assignment = with_new_request.as_ref().unwrap_or(&service.assignment);
-        if is_managed && assignment.addresses.is_none() && assignment.request().is_none() {
-            waiting.push((name, service));
-            continue;
-        }
-
-        addresses.take_held(&name.namespace, service, assignment, is_own_service);
-        if is_managed {
-            let wanted = assignment.adopted();
-            if wanted.allocated_addresses().is_some() {
-                allocated.push((name, service, wanted.clone()));
-            }
-            if wanted != service.assignment {
-                allocation.wanted.insert(name.clone(), wanted);
-            }
-        } else if !service.stays
-            && let Some(released) = assignment.without_finalizer()
-        {
-            allocation.wanted.insert(name.clone(), released);
-        }
-    }
-
-    for (name, service, assignment) in allocated {
-        if let Some(result) = addresses.complete(&name.namespace, service, &assignment).transpose()
-        {
-            allocation.insert(name, result);
-        }
-    }
-
-    // Services with an address in their status go first, so that they keep it if it is in their pool.
-    waiting
-        .sort_by_key(|(name, service)| (service.ingress_ips.is_empty(), &service.created, *name));
-    for (name, service) in waiting {
-        allocation.insert(name, addresses.allocate_to_waiting(&name.namespace, service));
-    }
+    let backlog = Backlog::collect(services, &is_ours, &mut addresses, &mut allocation);
+    backlog.serve(&mut addresses, &mut allocation);
 
     if policy.metallb.as_ref().is_some_and(|metallb| !metallb.has_controller) {
         in_status.finish(&mut addresses, &mut allocation);
@@ -112,8 +72,82 @@ pub(super) fn allocate<'a>(
     allocation
 }
 
+/// The managed Services that may need new addresses.
+#[derive(Default)]
+struct Backlog<'a> {
+    /// Services that neither have nor request an address.
+    waiting: Vec<(&'a Name, &'a Service)>,
+    /// Services with allocated addresses, which may have to follow a change of pool or IP families.
+    allocated: Vec<(&'a Name, &'a Service, AddressFields)>,
+}
+
+impl<'a> Backlog<'a> {
+    /// Marks the addresses that `services` use as taken, and records the updates that need no new
+    /// address.
+    fn collect(
+        services: Vec<(&'a Name, &'a Service)>,
+        is_ours: &dyn Fn(&Service) -> bool,
+        addresses: &mut Addresses<'_>,
+        allocation: &mut Allocation,
+    ) -> Self {
+        let mut backlog = Self::default();
+        for (name, service) in services {
+            let is_own_service = is_ours(service);
+            let is_managed = is_own_service && service.stays;
+            let with_new_request =
+                if is_managed { service.assignment.with_changed_request() } else { None };
+            let assignment = with_new_request.as_ref().unwrap_or(&service.assignment);
+            if is_managed && assignment.addresses.is_none() && assignment.request().is_none() {
+                backlog.waiting.push((name, service));
+                continue;
+            }
+
+            addresses.take_held(&name.namespace, service, assignment, is_own_service);
+            if is_managed {
+                let wanted = assignment.adopted();
+                if wanted.allocated_addresses().is_some() {
+                    backlog.allocated.push((name, service, wanted.clone()));
+                }
+                if wanted != service.assignment {
+                    allocation.wanted.insert(name.clone(), wanted);
+                }
+            } else if !service.stays
+                && let Some(released) = assignment.without_finalizer()
+            {
+                allocation.wanted.insert(name.clone(), released);
+            }
+        }
+        backlog
+    }
+
+    /// Allocates the new addresses, first to the Services that have some already.
+    fn serve(self, addresses: &mut Addresses<'_>, allocation: &mut Allocation) {
+        let Self { mut waiting, allocated } = self;
+        for (name, service, assignment) in allocated {
+            if let Some(result) =
+                addresses.complete(&name.namespace, service, &assignment).transpose()
+            {
+                allocation.insert(name, result);
+            }
+        }
+
+        // Services with an address in their status go first, so that they keep it if it is in their pool.
+        waiting.sort_by_key(|(name, service)| {
+            (service.ingress_ips.is_empty(), &service.created, *name)
+        });
+        for (name, service) in waiting {
+            allocation.insert(name, addresses.allocate_to_waiting(&name.namespace, service));
+        }
+    }
+}
+
 fn has_family(addresses: &[IpAddr], family: Family) -> bool {
     addresses.iter().any(|address| Family::of(*address) == family)
+}
+
+/// The Service's IP families of which `addresses` has none.
+fn missing_families(service: &Service, addresses: &[IpAddr]) -> Vec<Family> {
+    service.families.iter().copied().filter(|family| !has_family(addresses, *family)).collect()
 }
 
 /// How much of an address is taken.
@@ -294,30 +328,37 @@ impl<'a> Addresses<'a> {
             return Ok(Some(self.updated_fields(service, assignment, &new, None)));
         }
 
-        let missing_families: Vec<Family> = service
-            .families
-            .iter()
-            .copied()
-            .filter(|family| !has_family(&current, *family))
-            .collect();
+        let missing_families = missing_families(service, &current);
         if !missing_families.is_empty() && !current.is_empty() && assignment.requested.is_none() {
             let pool = current_pool.map(str::to_owned);
             let service = Service { families: missing_families, pool, ..service.clone() };
-            return match self.allocate_addresses(namespace, &service) {
-                Ok(more) => {
-                    let all = [current, more].concat();
-                    Ok(Some(self.updated_fields(&service, assignment, &all, None)))
-                }
-                Err(problem) if service.needs_all => Err(problem),
-                // The Service does not require dual-stack.
-                Err(_) => Ok(None),
-            };
+            return self.add_families(namespace, &service, assignment, current);
         }
 
         if current_pool.is_none() {
             self.check_in_namespace_pool(namespace, assignment, &current)?;
         }
         Ok(None)
+    }
+
+    /// Adds an address of each of the `service`'s families to the `current` ones. Returns the
+    /// Service's new fields; `None` if they stay.
+    fn add_families(
+        &mut self,
+        namespace: &str,
+        service: &Service,
+        assignment: &AddressFields,
+        current: Vec<IpAddr>,
+    ) -> Result<Option<AddressFields>, Problem> {
+        match self.allocate_addresses(namespace, service) {
+            Ok(more) => {
+                let all = [current, more].concat();
+                Ok(Some(self.updated_fields(service, assignment, &all, None)))
+            }
+            Err(problem) if service.needs_all => Err(problem),
+            // The Service does not require dual-stack.
+            Err(_) => Ok(None),
+        }
     }
 
     /// Fails if allocated addresses are no longer in the namespace's pool, or that pool is gone.

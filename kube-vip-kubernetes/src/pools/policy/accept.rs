@@ -23,12 +23,7 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) ->
     let mut policy = last.clone();
     // Definitions from MetalLB's objects are dropped once those are no longer read.
     if metallb.is_none() {
-        let pools = policy.definitions.pools.into_iter().filter(|(_, pool)| !pool.is_metallb);
-        policy.definitions = Definitions {
-            pools: pools.collect(),
-            former: policy.definitions.former,
-            ..Definitions::default()
-        };
+        policy.definitions = policy.definitions.without_metallb();
     }
 
     let keys = config_map_keys(listings).unwrap_or_default();
@@ -48,6 +43,13 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) ->
         builder.report_missing_pools(&policy, namespace);
     }
 
+    update_labels(&mut policy, listings);
+    let metallb = metallb.map(|_| Components::new(listings, last.metallb.as_ref()));
+    Policy { problems: builder.problems, metallb, is_current: true, ..policy }
+}
+
+/// Copies the labels that selectors refer to, for each kind that has been listed.
+fn update_labels(policy: &mut Policy, listings: &Listings) {
     for kind in [Kind::Node, Kind::Namespace, Kind::Service] {
         if listings.is_listed(kind) {
             let labels =
@@ -55,9 +57,6 @@ pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) ->
             policy.labels.insert(kind, labels.collect());
         }
     }
-
-    let metallb = metallb.map(|_| Components::new(listings, last.metallb.as_ref()));
-    Policy { problems: builder.problems, metallb, is_current: true, ..policy }
 }
 
 fn config_map_keys(listings: &Listings) -> Option<BTreeMap<String, String>> {
@@ -66,6 +65,12 @@ fn config_map_keys(listings: &Listings) -> Option<BTreeMap<String, String>> {
 }
 
 impl Definitions {
+    /// Keeps only the ConfigMap's pools and the former ones.
+    fn without_metallb(self) -> Self {
+        let pools = self.pools.into_iter().filter(|(_, pool)| !pool.is_metallb);
+        Self { pools: pools.collect(), former: self.former, ..Self::default() }
+    }
+
     /// Puts the ConfigMap's pools whose ranges have gone since `last` at the front of the former
     /// pools, and forgets those whose ranges are back.
     fn remember_former(&mut self, last: &Self) {
@@ -131,13 +136,22 @@ impl<'a> Builder<'a> {
             !is_deleted || !changed.iter().any(|(_, new)| new.overlaps(pool))
         });
 
-        while let Some((index, error)) = conflict(pools, &changed) {
+        self.refuse_conflicts(pools, &mut changed);
+        update(pools, changed);
+    }
+
+    /// Reports and removes the `changed` pools that conflict with another pool.
+    fn refuse_conflicts(
+        &mut self,
+        pools: &BTreeMap<String, NamedPool>,
+        changed: &mut Vec<(&str, NamedPool)>,
+    ) {
+        while let Some((index, error)) = conflict(pools, changed) {
             let (name, pool) = changed.remove(index);
             let kind = if pool.is_metallb { Kind::AddressPool } else { Kind::ConfigMap };
             let has_last = pools.get(name).is_some_and(|last| last.is_metallb == pool.is_metallb);
             self.refuse(kind, name, &error, has_last);
         }
-        update(pools, changed);
     }
 
     /// Updates the BGP peers and the advertisements from MetalLB's valid objects. Communities and

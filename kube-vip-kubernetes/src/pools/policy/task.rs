@@ -91,6 +91,40 @@ fn has_node_labels(policy: &Option<Policy>) -> bool {
     policy.as_ref().is_some_and(|policy| policy.labels.contains_key(&Kind::Node))
 }
 
+/// Delays forgetting deleted objects, which may be part of an uninstallation.
+struct DeletionTimer {
+    /// When the deleted objects are forgotten; `None` if there are none.
+    due: Option<Instant>,
+    delay: Duration,
+}
+
+impl DeletionTimer {
+    /// Objects that were deleted before the start get no delay.
+    fn expired() -> Self {
+        Self { due: Some(Instant::now()), delay: DELETION_DELAY }
+    }
+
+    fn is_due(&self) -> bool {
+        self.due.is_some_and(|at| at <= Instant::now())
+    }
+
+    /// Keeps the timer running while `policy`, which follows `last`, still has deleted objects.
+    fn update(&mut self, policy: &Policy, last: &Policy, listings: &Listings) {
+        let now = Instant::now();
+        // Missing CRDs lengthen the delay, until all pools are back and no deletion is
+        // pending.
+        if policy.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds) {
+            self.delay = RESTORATION_TIME;
+        } else if self.due.is_none() && last.has_all_pools {
+            self.delay = DELETION_DELAY;
+        }
+
+        let due = self.due.filter(|at| *at > now).unwrap_or(now + self.delay);
+        let has_deletions = !deleted_kinds(&policy.definitions, listings).is_empty();
+        self.due = has_deletions.then_some(due);
+    }
+}
+
 struct Task {
     server: Access,
     sources: Sources,
@@ -113,41 +147,22 @@ impl Task {
 
         let definitions = record::read(&self.server, self.sources.record.clone()).await;
         let recorded = Policy { definitions, ..Policy::default() };
-        // Objects that were deleted before the start get no delay.
-        let mut deletions_due = Some(Instant::now());
-        let mut deletion_delay = DELETION_DELAY;
+        let mut deletions = DeletionTimer::expired();
 
         loop {
             let listings = changes.borrow_and_update().clone();
             let mut last = part.get().unwrap_or_else(|| recorded.clone());
-            if self.is_complete(&listings) && deletions_due.is_some_and(|at| at <= Instant::now()) {
+            if self.is_complete(&listings) && deletions.is_due() {
                 self.apply_deletions(&mut last.definitions, &listings).await;
             }
 
             let policy = accept::next(&last, &listings, self.sources.metallb.as_deref());
-            self.watch(policy.definitions.selected_kinds());
-            if *needs_nodes.borrow_and_update() {
-                self.watch([Kind::Node]);
-            }
-            if refers_to_secrets(&listings) {
-                self.watch([Kind::Secret]);
-            }
+            self.watch_referenced(&policy, &listings, &mut needs_nodes);
 
             let mut wake = None;
             if self.is_complete(&listings) {
-                let now = Instant::now();
-                // Missing CRDs lengthen the delay, until all pools are back and no deletion is
-                // pending.
-                if policy.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds) {
-                    deletion_delay = RESTORATION_TIME;
-                } else if deletions_due.is_none() && last.has_all_pools {
-                    deletion_delay = DELETION_DELAY;
-                }
-
-                let due = deletions_due.filter(|at| *at > now).unwrap_or(now + deletion_delay);
-                let has_deletions = !deleted_kinds(&policy.definitions, &listings).is_empty();
-                deletions_due = has_deletions.then_some(due);
-                wake = deletions_due;
+                deletions.update(&policy, &last, &listings);
+                wake = deletions.due;
 
                 for problem in policy.problems.difference(&last.problems) {
                     warn!("{problem}");
@@ -160,6 +175,22 @@ impl Task {
                 Ok(()) = needs_nodes.changed() => {}
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
             }
+        }
+    }
+
+    /// Starts the watches for the labels and Secrets that something refers to.
+    fn watch_referenced(
+        &mut self,
+        policy: &Policy,
+        listings: &Listings,
+        needs_nodes: &mut watch::Receiver<bool>,
+    ) {
+        self.watch(policy.definitions.selected_kinds());
+        if *needs_nodes.borrow_and_update() {
+            self.watch([Kind::Node]);
+        }
+        if refers_to_secrets(listings) {
+            self.watch([Kind::Secret]);
         }
     }
 

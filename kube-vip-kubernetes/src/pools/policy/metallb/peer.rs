@@ -62,23 +62,9 @@ pub(in super::super) fn peer(
     let (local_as, remote_as) = as_numbers(spec)?;
     let (hold_seconds, keepalive_seconds) = timers(spec)?;
 
-    let multihop = spec.take("ebgpMultiHop")?;
-    // `unsupported` removes its field, which then reads as unset below.
-    if multihop {
-        let effect = "only the hold timer watches this multihop session; lower holdTime, and remove the field";
-        spec.unsupported("bfdProfile", effect);
-    }
-
-    if listings.of(Kind::L2Advertisement).next().is_some() {
-        // A router would keep the route of an address that has moved to another node.
-        let effect =
-            "a restarting agent withdraws its routes; remove the field, or all L2Advertisements";
-        spec.unsupported("enableGracefulRestart", effect);
-    }
-
-    spec.unsupported("connectTime", "connections are retried after 0.25 to 10 s; remove the field");
-    // `disableMP` is accepted and ignored, as in MetalLB.
-    spec.take::<bool>("disableMP")?;
+    let multihop = multihop(spec)?;
+    // The removed fields read as unset below.
+    remove_unsupported(spec, listings)?;
 
     let peer = BgpPeer {
         local_as,
@@ -105,6 +91,31 @@ pub(in super::super) fn peer(
         return Err("exactly one of peerAddress and interface must be set".into());
     }
     Ok(peer)
+}
+
+/// Takes `ebgpMultiHop`, and reports and removes the BFD profile of a multihop session.
+fn multihop(spec: &mut Spec) -> Result<bool, String> {
+    let multihop = spec.take("ebgpMultiHop")?;
+    if multihop {
+        let effect = "only the hold timer watches this multihop session; lower holdTime, and remove the field";
+        spec.unsupported("bfdProfile", effect);
+    }
+    Ok(multihop)
+}
+
+/// Removes the fields that the peer works without, and reports those whose absence matters.
+fn remove_unsupported(spec: &mut Spec, listings: &Listings) -> Result<(), String> {
+    if listings.of(Kind::L2Advertisement).next().is_some() {
+        // A router would keep the route of an address that has moved to another node.
+        let effect =
+            "a restarting agent withdraws its routes; remove the field, or all L2Advertisements";
+        spec.unsupported("enableGracefulRestart", effect);
+    }
+
+    spec.unsupported("connectTime", "connections are retried after 0.25 to 10 s; remove the field");
+    // `disableMP` is accepted and ignored, as in MetalLB.
+    spec.take::<bool>("disableMP")?;
+    Ok(())
 }
 
 fn port(spec: &mut Spec) -> Result<u16, String> {
