@@ -110,16 +110,7 @@ impl Path {
     fn attributes(&self, chosen: &Attributes) -> Vec<u8> {
         let mut out = Vec::new();
         attribute(&mut out, ORIGIN, &[IGP]);
-
-        let four_octet_path = as_sequence(&self.local_as.to_be_bytes());
-        if self.internal {
-            attribute(&mut out, AS_PATH, &[]);
-        } else if self.four_octet_as {
-            attribute(&mut out, AS_PATH, &four_octet_path);
-        } else {
-            attribute(&mut out, AS_PATH, &as_sequence(&two_octet_as(self.local_as)));
-        }
-
+        attribute(&mut out, AS_PATH, &self.as_path());
         if let NextHop::V4(address) = self.next_hop {
             attribute(&mut out, NEXT_HOP, &address.octets());
         }
@@ -131,6 +122,40 @@ impl Path {
             attribute(&mut out, LOCAL_PREF, &preference.to_be_bytes());
         }
 
+        let CommunityValues { standard, large } = CommunityValues::new(chosen);
+        if !standard.is_empty() {
+            attribute(&mut out, COMMUNITIES, &standard);
+        }
+        // `AS_PATH` holds only a placeholder if the number is too large for this router (RFC 6793 §4.2.2).
+        if !self.internal && !self.four_octet_as && self.local_as > u16::MAX.into() {
+            attribute(&mut out, AS4_PATH, &as_sequence(&self.local_as.to_be_bytes()));
+        }
+        if !large.is_empty() {
+            attribute(&mut out, LARGE_COMMUNITY, &large);
+        }
+        out
+    }
+
+    /// The value of `AS_PATH`, which is empty within an AS.
+    fn as_path(&self) -> Vec<u8> {
+        if self.internal {
+            Vec::new()
+        } else if self.four_octet_as {
+            as_sequence(&self.local_as.to_be_bytes())
+        } else {
+            as_sequence(&two_octet_as(self.local_as))
+        }
+    }
+}
+
+/// The encoded values of `COMMUNITIES` and `LARGE_COMMUNITY`.
+struct CommunityValues {
+    standard: Vec<u8>,
+    large: Vec<u8>,
+}
+
+impl CommunityValues {
+    fn new(chosen: &Attributes) -> Self {
         let mut standard = Vec::new();
         let mut large = Vec::new();
         for community in &chosen.communities {
@@ -139,18 +164,7 @@ impl Path {
                 Community::Large(a, b, c) => large.extend([a, b, c].map(u32::to_be_bytes).concat()),
             }
         }
-
-        if !standard.is_empty() {
-            attribute(&mut out, COMMUNITIES, &standard);
-        }
-        // `AS_PATH` holds only a placeholder if the number is too large for this router (RFC 6793 §4.2.2).
-        if !self.internal && !self.four_octet_as && self.local_as > u16::MAX.into() {
-            attribute(&mut out, AS4_PATH, &four_octet_path);
-        }
-        if !large.is_empty() {
-            attribute(&mut out, LARGE_COMMUNITY, &large);
-        }
-        out
+        Self { standard, large }
     }
 }
 

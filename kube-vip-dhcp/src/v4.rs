@@ -29,11 +29,7 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
     let source = if is_bound { address } else { NONE };
     let server = request.server.as_ref().and_then(|server| Some((server.ipv4()?, server.next_hop)));
 
-    let mut options = vec![DhcpOption::MessageType(message_type(kind))];
-    if !identity.client_id.is_empty() {
-        // Go kube-vip sends no type byte before the text.
-        options.push(DhcpOption::ClientIdentifier(identity.client_id.clone().into()));
-    }
+    let mut options = identifying_options(kind, identity);
     // A bound client names its address in `ciaddr`; any other asks for it in an option.
     if address != source {
         options.push(DhcpOption::RequestedIpAddress(address));
@@ -46,11 +42,7 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
 
     let mut message = Message::new_with_id(transaction, source, NONE, NONE, NONE, &identity.mac);
     if !matches!(kind, Kind::Decline | Kind::Release) {
-        let parameters = vec![OptionCode::SubnetMask, OptionCode::Renewal, OptionCode::Rebinding];
-        options.push(DhcpOption::ParameterRequestList(parameters));
-        if !identity.hostname.is_empty() {
-            options.push(DhcpOption::Hostname(identity.hostname.clone()));
-        }
+        add_lease_options(&mut options, identity);
         message.set_secs(elapsed.as_secs().try_into().unwrap_or(u16::MAX));
         if identity.broadcast {
             message.set_flags(Flags::default().set_broadcast());
@@ -71,6 +63,25 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
         destination: (destination, SERVER_PORT).into(),
         payload,
     })
+}
+
+/// The options of every message: its type, and the client identifier if there is one.
+fn identifying_options(kind: Kind, identity: &Identity) -> Vec<DhcpOption> {
+    let mut options = vec![DhcpOption::MessageType(message_type(kind))];
+    if !identity.client_id.is_empty() {
+        // Go kube-vip sends no type byte before the text.
+        options.push(DhcpOption::ClientIdentifier(identity.client_id.clone().into()));
+    }
+    options
+}
+
+/// Adds the options of a message that asks for a lease: the parameters to return, and the host name.
+fn add_lease_options(options: &mut Vec<DhcpOption>, identity: &Identity) {
+    let parameters = vec![OptionCode::SubnetMask, OptionCode::Renewal, OptionCode::Rebinding];
+    options.push(DhcpOption::ParameterRequestList(parameters));
+    if !identity.hostname.is_empty() {
+        options.push(DhcpOption::Hostname(identity.hostname.clone()));
+    }
 }
 
 fn message_type(kind: Kind) -> MessageType {
@@ -97,15 +108,7 @@ pub(crate) fn decode(
         return Ok(None);
     }
 
-    // Options may continue in the fields `file` and `sname` (RFC 2132 §9.3).
-    let mut options: Vec<_> = message.opts().collect();
-    let [overload] = find(&options, OptionCode::OptionOverload).unwrap_or([0]);
-    for (flag, field) in [FILE_FIELD, SNAME_FIELD] {
-        if overload & flag != 0 {
-            options.extend(DhcpOptionIterator::new(&payload[field]));
-        }
-    }
-
+    let options = all_options(&message, payload);
     let [kind] = find(&options, OptionCode::MessageType)
         .ok_or(Error::Malformed("it has no message type"))?;
     let id: [u8; 4] = find(&options, OptionCode::ServerIdentifier)
@@ -125,6 +128,21 @@ pub(crate) fn decode(
         MessageType::Nak => Some(Reply::Nak(offer.server)),
         _ => None,
     })
+}
+
+/// A message's options, which may continue in the fields `file` and `sname` (RFC 2132 §9.3).
+fn all_options<'a>(
+    message: &'a borrowed::Message<'a>,
+    payload: &'a [u8],
+) -> Vec<borrowed::DhcpOption<'a>> {
+    let mut options: Vec<_> = message.opts().collect();
+    let [overload] = find(&options, OptionCode::OptionOverload).unwrap_or([0]);
+    for (flag, field) in [FILE_FIELD, SNAME_FIELD] {
+        if overload & flag != 0 {
+            options.extend(DhcpOptionIterator::new(&payload[field]));
+        }
+    }
+    options
 }
 
 fn find<const N: usize>(options: &[borrowed::DhcpOption<'_>], code: OptionCode) -> Option<[u8; N]> {

@@ -49,6 +49,30 @@ fn fqdn(Identity { hostname, ddns, .. }: &Identity) -> DhcpOption {
 
 /// Builds the datagram for `request`, which is always multicast to all servers.
 pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram> {
+    let [_, transaction @ ..] = request.transaction.to_be_bytes();
+    let mut message = Message::new_with_id(message_type(request.kind), transaction);
+    message.set_opts(request_options(request, identity).into_iter().collect());
+
+    Some(Datagram {
+        next_hop: SERVERS_MAC,
+        source: (link_local(identity.mac), CLIENT_PORT).into(),
+        destination: (SERVERS, SERVER_PORT).into(),
+        payload: message.to_vec().ok()?,
+    })
+}
+
+fn message_type(kind: Kind) -> MessageType {
+    match kind {
+        Kind::Discover => MessageType::Solicit,
+        Kind::Request => MessageType::Request,
+        Kind::Renew => MessageType::Renew,
+        Kind::Rebind => MessageType::Rebind,
+        Kind::Decline => MessageType::Decline,
+        Kind::Release => MessageType::Release,
+    }
+}
+
+fn request_options(request: &Request, identity: &Identity) -> Vec<DhcpOption> {
     let mut association = IANA { id: identity.iaid, t1: 0, t2: 0, opts: DhcpOptions::new() };
     if let Some(IpAddr::V6(addr)) = request.address {
         let address = IAAddr { addr, preferred_life: 0, valid_life: 0, opts: DhcpOptions::new() };
@@ -70,25 +94,7 @@ pub(crate) fn encode(request: &Request, identity: &Identity) -> Option<Datagram>
             options.push(fqdn(identity));
         }
     }
-
-    let kind = match request.kind {
-        Kind::Discover => MessageType::Solicit,
-        Kind::Request => MessageType::Request,
-        Kind::Renew => MessageType::Renew,
-        Kind::Rebind => MessageType::Rebind,
-        Kind::Decline => MessageType::Decline,
-        Kind::Release => MessageType::Release,
-    };
-    let [_, transaction @ ..] = request.transaction.to_be_bytes();
-    let mut message = Message::new_with_id(kind, transaction);
-    message.set_opts(options.into_iter().collect());
-
-    Some(Datagram {
-        next_hop: SERVERS_MAC,
-        source: (link_local(identity.mac), CLIENT_PORT).into(),
-        destination: (SERVERS, SERVER_PORT).into(),
-        payload: message.to_vec().ok()?,
-    })
+    options
 }
 
 /// Parses an Advertise or Reply; `None` if it is for another client or of another type.
@@ -111,9 +117,7 @@ pub(crate) fn decode(
         return Ok(None);
     }
 
-    let id = find(options, OptionCode::ServerId).find(|id| (1..=MAX_DUID).contains(&id.len()));
-    let id = id.ok_or(Error::Malformed("it has no server identifier"))?;
-    let server = Server { id: id.into(), next_hop: sender };
+    let server = server(options, sender)?;
 
     let ours = find(options, OptionCode::IANA).find_map(|value| association(value, identity.iaid));
     let (renew, rebind, association_options) = ours.unwrap_or_default();
@@ -137,6 +141,13 @@ pub(crate) fn decode(
         Status::NoBinding => Ok(Some(Reply::NoBinding)),
         status => Err(Error::Status(format!("{status:?}"))),
     }
+}
+
+/// The server that a reply names, which is reached through the MAC address `sender`.
+fn server(options: &[u8], sender: [u8; 6]) -> Result<Server, Error> {
+    let id = find(options, OptionCode::ServerId).find(|id| (1..=MAX_DUID).contains(&id.len()));
+    let id = id.ok_or(Error::Malformed("it has no server identifier"))?;
+    Ok(Server { id: id.into(), next_hop: sender })
 }
 
 /// The values of the options with a code. dhcproto's typed decoder underflows on short options and recurses without

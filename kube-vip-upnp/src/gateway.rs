@@ -71,14 +71,14 @@ impl Gateway {
         let mut last_error = Error::NoGateway;
 
         for _ in 0..MAX_REPLIES {
-            let services = match search.next().await {
+            let lookup = match search.next().await {
                 Some(Ok(url)) if seen.insert(url.server.ip()) => services(client, &url).await,
                 // Skip a host's further replies, and devices that are not gateways.
                 Some(Ok(_) | Err(Error::NoGateway)) => continue,
                 Some(Err(error)) => Err(error),
                 None => break,
             };
-            let services = match services {
+            let services = match lookup {
                 Ok(services) => services,
                 Err(error) => {
                     last_error = error;
@@ -94,8 +94,11 @@ impl Gateway {
                 if is_preferred && is_online {
                     return Ok(gateway);
                 }
-                // The lowest rank wins if no gateway is both preferred and online.
-                let rank = (!is_preferred, !is_online, gateway.address());
+                let rank = Rank {
+                    is_unpreferred: !is_preferred,
+                    is_offline: !is_online,
+                    address: gateway.address(),
+                };
                 fallbacks.push((rank, gateway));
             }
         }
@@ -273,6 +276,14 @@ impl Gateway {
             result => result.map(Some),
         }
     }
+}
+
+/// Orders the gateways if none is both preferred and online. The lowest wins, and earlier fields count more.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_unpreferred: bool,
+    is_offline: bool,
+    address: IpAddr,
 }
 
 async fn services(client: IpAddr, location: &Url) -> Result<Vec<Service>, Error> {

@@ -278,14 +278,8 @@ impl Router {
                 Some(RESIGNED)
             }
             Role::Master(master) => {
-                // The sender has lost or resigned. A new master waits for each rival to resign.
-                if let Some(rivals) = &mut master.rivals {
-                    if priority == RESIGNED {
-                        rivals.remove(&source);
-                    } else {
-                        rivals.insert(source);
-                    }
-                }
+                // The sender has lost or resigned.
+                master.track_rival(source, priority);
                 Some(master.advertise(&own, now))
             }
         }
@@ -333,6 +327,17 @@ impl Master {
         let is_alone = self.rivals.as_ref()?.is_empty();
         let wait = if is_alone { contention_window(self.interval) } else { RESIGN_TIMEOUT };
         Some(self.since + wait)
+    }
+
+    /// Records another master's advertisement, because a new master waits for each rival to resign.
+    fn track_rival(&mut self, source: IpAddr, priority: u8) {
+        if let Some(rivals) = &mut self.rivals {
+            if priority == RESIGNED {
+                rivals.remove(&source);
+            } else {
+                rivals.insert(source);
+            }
+        }
     }
 
     fn advertise(&mut self, settings: &Settings, now: Duration) -> u8 {

@@ -120,14 +120,7 @@ impl Config {
                 previous = Some(self.clone());
             }
 
-            match name.and_then(|name| self.services.get_mut(name)) {
-                Some(service) => {
-                    Arc::make_mut(service)
-                        .troubles
-                        .push(ServiceCondition::new("NotOnThisNode", reason));
-                }
-                None => self.notices.push(format!("skipping a VIP: {reason}")),
-            }
+            self.record_left_out(name, reason);
             left_out.insert(vip);
         }
 
@@ -137,6 +130,18 @@ impl Config {
 
         self.remove_vips(&left_out);
         previous
+    }
+
+    /// Records why a VIP is left out: as a condition of its Service if it has one, and otherwise as a notice.
+    fn record_left_out(&mut self, name: Option<&Name>, reason: String) {
+        match name.and_then(|name| self.services.get_mut(name)) {
+            Some(service) => {
+                Arc::make_mut(service)
+                    .troubles
+                    .push(ServiceCondition::new("NotOnThisNode", reason));
+            }
+            None => self.notices.push(format!("skipping a VIP: {reason}")),
+        }
     }
 
     /// Removes VIPs from the configuration, its Services and its load balancers, and then the load balancers that are

@@ -18,9 +18,7 @@ pub(super) fn read(
     vips: &[IpAddr],
     balancer: &mut BalancerOptions,
 ) -> Vec<Backend> {
-    // Go kube-vip writes 0 for an unset port.
-    let is_unset = entry.number_is_zero("backendPort");
-    let backend_port = if is_unset { None } else { entry.port("backendPort") };
+    let backend_port = backend_port(entry);
     let default_port = backend_port.or(port);
     // In a range of ports, a backend without a port listens on the one that the client has used.
     let may_follow_port = balancer.proxy.last_port.is_some() && backend_port.is_none();
@@ -37,17 +35,13 @@ pub(super) fn read(
 
         let host = host(&section, vips, balancer.is_proxied);
         let port = if section.has("port") { section.port("port") } else { default_port };
-        let weight = section.number("weight", 0, MAX_WEIGHT).unwrap_or(1) as u16;
-        let weight = if section.boolean("drain") == Some(true) { 0 } else { weight };
+        let weight = weight(&section);
         let options = options(&section, index, may_follow_port, balancer.is_proxied);
 
         let Some((host, port)) = host.zip(port) else { continue };
         let is_new = seen.insert((host.clone(), port));
         if !is_new {
-            let message = format!(
-                "{host} port {port} is listed twice; remove one, and use `weight` for a larger share"
-            );
-            section.problem("address", message);
+            report_duplicate(&section, &host, port);
         } else if let Ok(address) = host.parse() {
             found.push(Backend { address, port, weight, node: None });
             if options != BackendOptions::default() {
@@ -58,14 +52,36 @@ pub(super) fn read(
         }
     }
 
-    if balancer.names.len() > MAX_NAMES {
-        entry.problem("backends", format!("has more than {MAX_NAMES} DNS names; use addresses"));
-    }
+    reject_excess_names(entry, balancer);
     if has_url {
         let notice = "`url` is ignored except with type http; using `address` and `port`";
         entry.diagnostics.notice(&entry.path_of("backends"), notice);
     }
     found
+}
+
+/// Parses `backendPort`, where Go kube-vip writes 0 for an unset port.
+fn backend_port(entry: &Section<'_>) -> Option<u16> {
+    if entry.number_is_zero("backendPort") { None } else { entry.port("backendPort") }
+}
+
+/// Parses a backend's `weight`, which `drain` turns into 0.
+fn weight(section: &Section<'_>) -> u16 {
+    let weight = section.number("weight", 0, MAX_WEIGHT).unwrap_or(1) as u16;
+    if section.boolean("drain") == Some(true) { 0 } else { weight }
+}
+
+fn report_duplicate(section: &Section<'_>, host: &str, port: u16) {
+    let message = format!(
+        "{host} port {port} is listed twice; remove one, and use `weight` for a larger share"
+    );
+    section.problem("address", message);
+}
+
+fn reject_excess_names(entry: &Section<'_>, balancer: &BalancerOptions) {
+    if balancer.names.len() > MAX_NAMES {
+        entry.problem("backends", format!("has more than {MAX_NAMES} DNS names; use addresses"));
+    }
 }
 
 /// Parses a backend's optional keys. `index`, its position in the list, ranks a backup.

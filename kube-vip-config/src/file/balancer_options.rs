@@ -60,22 +60,8 @@ fn reject_conflicts(entry: &Section<'_>, protocol: Option<Protocol>, options: &B
         entry.problem("affinityGroup", "needs `sessionAffinity: ClientIP`");
     }
 
-    for (key, is_set) in [
-        ("ipv6Only", options.is_ipv6_only),
-        ("affinityGroup", options.affinity_group.is_some()),
-        ("algorithm", options.algorithm != Algorithm::RoundRobin),
-        ("proxyProtocol", options.proxy_protocol.is_some()),
-        ("closeFailed", options.closes_failed),
-        ("closeBackups", options.closes_backups),
-    ] {
-        if is_set && !options.is_proxied {
-            entry.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
-        }
-    }
-    for key in proxy::KEYS.into_iter().chain(proxy::TCP_KEYS) {
-        if entry.has(key) && !options.is_proxied {
-            entry.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
-        }
+    if !options.is_proxied {
+        reject_proxy_keys(entry, options);
     }
 
     if options.is_proxied || !options.listen.is_empty() {
@@ -90,6 +76,27 @@ fn reject_conflicts(entry: &Section<'_>, protocol: Option<Protocol>, options: &B
                 "rateLimit",
                 "cannot be enforced with `listen` or `forwardingMethod: proxy`; remove it",
             );
+        }
+    }
+}
+
+/// Reports each key that is set although only the TCP proxy supports it.
+fn reject_proxy_keys(entry: &Section<'_>, options: &BalancerOptions) {
+    for (key, is_set) in [
+        ("ipv6Only", options.is_ipv6_only),
+        ("affinityGroup", options.affinity_group.is_some()),
+        ("algorithm", options.algorithm != Algorithm::RoundRobin),
+        ("proxyProtocol", options.proxy_protocol.is_some()),
+        ("closeFailed", options.closes_failed),
+        ("closeBackups", options.closes_backups),
+    ] {
+        if is_set {
+            entry.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
+        }
+    }
+    for key in proxy::KEYS.into_iter().chain(proxy::TCP_KEYS) {
+        if entry.has(key) {
+            entry.problem(key, "needs the TCP proxy; set `forwardingMethod: proxy`");
         }
     }
 }

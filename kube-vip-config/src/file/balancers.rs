@@ -263,9 +263,7 @@ fn load_balancer(
     defaults: &Defaults<'_>,
     options: &mut BalancerOptions,
 ) -> Option<LoadBalancer> {
-    for key in ["caFile", "insecureSkipVerify"].into_iter().filter(|key| entry.has(key)) {
-        entry.problem(key, "only valid for type http or under healthCheck; remove it");
-    }
+    reject_tls_keys(entry);
 
     let port = proxy::ports(entry, &mut options.proxy);
     if !entry.has("port") {
@@ -275,20 +273,11 @@ fn load_balancer(
     let (bind_to_vip, vips) = resolve_binding(entry, defaults, options);
     let table_size = table_size(entry).unwrap_or(defaults.table_size);
     let affinity = affinity(entry);
-    let bounds = Duration::from_secs(1)..=Duration::from_secs(86400);
-    let affinity_timeout =
-        entry.duration("sessionAffinityTimeout", bounds).unwrap_or(AFFINITY_TIMEOUT);
+    let affinity_timeout = affinity_timeout(entry);
 
     let health_check = health::read(entry, protocol);
-    // Failing open would keep the connections that `closeFailed` is meant to end.
-    let all_down = if options.closes_failed && !entry.has("allDown") {
-        AllDown::Refuse
-    } else {
-        all_down(entry)
-    };
-    let no_backend = entry
-        .choice("noBackend", &[("refuse", NoBackend::Refuse), ("drop", NoBackend::Drop)])
-        .unwrap_or_default();
+    let all_down = all_down_policy(entry, options);
+    let no_backend = no_backend(entry);
 
     let method = forwarding::method(entry);
     // The kernel must leave a proxied port's packets to the proxy.
@@ -296,13 +285,10 @@ fn load_balancer(
     let nat_source = forwarding::source(entry, defaults.nat_ports);
     let backends = backends::read(entry, port, defaults.vips, options);
 
-    let name = match (entry.name("name"), protocol, port) {
-        (Some(name), ..) => name,
-        (None, Some(protocol), Some(port)) => format!("{}-{port}", protocol.name()),
-        (None, ..) => String::new(),
-    };
+    let name = entry.name("name");
     let protocol = protocol?;
     let port = port?;
+    let name = name.unwrap_or_else(|| format!("{}-{port}", protocol.name()));
     let lb = LoadBalancer {
         name: name.into(),
         protocol,
@@ -324,6 +310,30 @@ fn load_balancer(
 
     validate(entry, &lb, options, defaults.vips);
     Some(lb)
+}
+
+/// Reports TLS settings on a load balancer that is not of type http.
+fn reject_tls_keys(entry: &Section<'_>) {
+    for key in ["caFile", "insecureSkipVerify"].into_iter().filter(|key| entry.has(key)) {
+        entry.problem(key, "only valid for type http or under healthCheck; remove it");
+    }
+}
+
+fn affinity_timeout(entry: &Section<'_>) -> Duration {
+    let bounds = Duration::from_secs(1)..=Duration::from_secs(86400);
+    entry.duration("sessionAffinityTimeout", bounds).unwrap_or(AFFINITY_TIMEOUT)
+}
+
+/// Parses `allDown`, whose default depends on `closeFailed`.
+fn all_down_policy(entry: &Section<'_>, options: &BalancerOptions) -> AllDown {
+    // Failing open would keep the connections that `closeFailed` is meant to end.
+    if options.closes_failed && !entry.has("allDown") { AllDown::Refuse } else { all_down(entry) }
+}
+
+fn no_backend(entry: &Section<'_>) -> NoBackend {
+    entry
+        .choice("noBackend", &[("refuse", NoBackend::Refuse), ("drop", NoBackend::Drop)])
+        .unwrap_or_default()
 }
 
 /// Reports the problems and notices that depend on several keys.

@@ -98,16 +98,7 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
         "http" | "https" => http(section, tls.take()),
         _ => (Probe::Tcp, test(section, kind, timeout)),
     };
-    let options = CheckOptions {
-        down_period: section.duration("downPeriod", CHECK_PERIODS),
-        fast_period: section.duration("fastPeriod", CHECK_PERIODS),
-        is_period_from_end: section.choice("periodFrom", &PERIOD_STARTS) == Some(true),
-        proxy_protocol: balancer_options::proxy_protocol(section),
-        server_name: if tls.is_some() { server_name(section) } else { None },
-        tls,
-        test,
-        is_http_1_0: section.choice("httpVersion", &HTTP_VERSIONS) == Some(true),
-    };
+    let options = options(section, tls, test);
 
     Some(HealthCheck {
         probe,
@@ -119,6 +110,20 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
         held: false,
         options: (options != CheckOptions::default()).then(|| options.into()),
     })
+}
+
+/// Parses the keys that go beyond a basic probe, and adds the TLS settings and test that were parsed before.
+fn options(section: &Section<'_>, tls: Option<Trust>, test: Option<Test>) -> CheckOptions {
+    CheckOptions {
+        down_period: section.duration("downPeriod", CHECK_PERIODS),
+        fast_period: section.duration("fastPeriod", CHECK_PERIODS),
+        is_period_from_end: section.choice("periodFrom", &PERIOD_STARTS) == Some(true),
+        proxy_protocol: balancer_options::proxy_protocol(section),
+        server_name: if tls.is_some() { server_name(section) } else { None },
+        tls,
+        test,
+        is_http_1_0: section.choice("httpVersion", &HTTP_VERSIONS) == Some(true),
+    }
 }
 
 fn reject_keys_of_other_types(section: &Section<'_>, kind: &str) {
@@ -174,34 +179,10 @@ fn test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option<Test> {
 
 /// Parses an HTTP check into its basic probe, and a test for whatever the probe cannot express.
 fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
-    let path = section.text("path").map_or("/".to_owned(), |path| path.value);
-    let is_request_target = path.starts_with('/') || path == "*";
-    if !is_request_target || !is_safe_in_request(&path) {
-        let message = format!(
-            "{} is invalid: expected a path starting with \"/\", up to {MAX_LEN} visible ASCII characters",
-            quote(&path)
-        );
-        section.problem("path", message);
-    }
-
-    let host = section.text("host").map(|host| host.value);
-    if let Some(host) = host.as_ref().filter(|host| !is_safe_in_request(host)) {
-        let message = format!("{} is invalid: expected a hostname, e.g. example.com", quote(host));
-        section.problem("host", message);
-    }
-
-    let method = section
-        .text("method")
-        .map(|text| text.value.to_uppercase())
-        .filter(|method| method != "GET");
-    if let Some(method) = method.as_ref().filter(|method| !is_safe_in_request(method)) {
-        section.problem("method", format!("{} is invalid: expected e.g. HEAD", quote(method)));
-    }
-
-    let headers = section.strings("headers");
-    if !headers.iter().all(|line| is_header(line)) {
-        section.problem("headers", "expected lines like \"Name: value\", in visible ASCII");
-    }
+    let path = request_path(section);
+    let host = request_host(section);
+    let method = request_method(section);
+    let headers = request_headers(section);
 
     let listed = section.strings("status");
     let mut statuses =
@@ -215,6 +196,49 @@ fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
         body: dialogue::pattern(section),
     };
     (Probe::Http(probe), (test != HttpTest::default()).then_some(Test::Http(test)))
+}
+
+/// Parses `path`, which defaults to `/`.
+fn request_path(section: &Section<'_>) -> String {
+    let path = section.text("path").map_or("/".to_owned(), |path| path.value);
+    let is_request_target = path.starts_with('/') || path == "*";
+    if !is_request_target || !is_safe_in_request(&path) {
+        let message = format!(
+            "{} is invalid: expected a path starting with \"/\", up to {MAX_LEN} visible ASCII characters",
+            quote(&path)
+        );
+        section.problem("path", message);
+    }
+    path
+}
+
+fn request_host(section: &Section<'_>) -> Option<String> {
+    let host = section.text("host").map(|host| host.value);
+    if let Some(host) = host.as_ref().filter(|host| !is_safe_in_request(host)) {
+        let message = format!("{} is invalid: expected a hostname, e.g. example.com", quote(host));
+        section.problem("host", message);
+    }
+    host
+}
+
+/// Parses `method`; `None` stands for GET.
+fn request_method(section: &Section<'_>) -> Option<String> {
+    let method = section
+        .text("method")
+        .map(|text| text.value.to_uppercase())
+        .filter(|method| method != "GET");
+    if let Some(method) = method.as_ref().filter(|method| !is_safe_in_request(method)) {
+        section.problem("method", format!("{} is invalid: expected e.g. HEAD", quote(method)));
+    }
+    method
+}
+
+fn request_headers(section: &Section<'_>) -> Vec<String> {
+    let headers = section.strings("headers");
+    if !headers.iter().all(|line| is_header(line)) {
+        section.problem("headers", "expected lines like \"Name: value\", in visible ASCII");
+    }
+    headers
 }
 
 /// Values go into the request verbatim, so this prevents header injection.

@@ -98,27 +98,7 @@ fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend
     let explicit_address = section.text("address");
     let url = Url::read(&text, section.diagnostics)?;
 
-    let ip = match (url.ip(), explicit_address) {
-        (Some(ip), None) => ip,
-        (url_ip, Some(explicit_address)) => {
-            let ip = address(&explicit_address, section.diagnostics)?.value;
-            if url_ip.is_some_and(|url_ip| url_ip != ip) {
-                let message = format!("{ip} is not the address in the url; remove one of them");
-                section.problem("address", message);
-                return None;
-            }
-            ip
-        }
-        (None, None) => {
-            let message = format!(
-                "{} has a host name, which is not resolved; also set `address`",
-                quote(&text.value)
-            );
-            section.problem("url", message);
-            return None;
-        }
-    };
-
+    let ip = backend_ip(section, &url, &text.value, explicit_address)?;
     if let Some(why) = rules::backend_address(ip, defaults.vips) {
         section.problem("url", format!("{ip} {why}"));
         return None;
@@ -133,6 +113,35 @@ fn backend(section: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBackend
         prefix: url.prefix,
         weight: u16::try_from(weight).ok()?,
     })
+}
+
+/// The IP address in a backend's URL or `address` key; `None` after reporting that it is missing, invalid or ambiguous.
+fn backend_ip(
+    section: &Section<'_>,
+    url: &Url,
+    url_text: &str,
+    explicit_address: Option<Located<String>>,
+) -> Option<IpAddr> {
+    match (url.ip(), explicit_address) {
+        (Some(ip), None) => Some(ip),
+        (url_ip, Some(explicit_address)) => {
+            let ip = address(&explicit_address, section.diagnostics)?.value;
+            if url_ip.is_some_and(|url_ip| url_ip != ip) {
+                let message = format!("{ip} is not the address in the url; remove one of them");
+                section.problem("address", message);
+                return None;
+            }
+            Some(ip)
+        }
+        (None, None) => {
+            let message = format!(
+                "{} has a host name, which is not resolved; also set `address`",
+                quote(url_text)
+            );
+            section.problem("url", message);
+            None
+        }
+    }
 }
 
 struct Url {

@@ -8,6 +8,7 @@ use super::reader::{Located, Section, address};
 use crate::config::Peer;
 use crate::config::rules::{self, DistinctPeers};
 use crate::text::quote;
+use crate::text::yaml::Node;
 
 pub(super) const KEYS: [&str; 4] = ["id", "address", "port", "podCIDR"];
 
@@ -36,37 +37,7 @@ pub(super) fn read(
         section.problem("remotePeers", message);
     }
 
-    let mut seen = DistinctPeers::default();
-    if let Some(local) = &local {
-        // The first peer cannot be a duplicate, so there is no error to report.
-        seen.add(local, "localPeer");
-    }
-    let mut remote = Vec::new();
-    let mut are_all_valid = true;
-    for (node, path) in others {
-        let Some(entry) = Section::new(node, path, &KEYS, section.diagnostics) else {
-            are_all_valid = false;
-            continue;
-        };
-        let Some(peer) = reader.peer(&entry) else {
-            are_all_valid = false;
-            continue;
-        };
-
-        // Hosts often share one list, so skip the local entry, as Go kube-vip does.
-        if local.as_ref().is_some_and(|local| is_same_host(local, &peer)) {
-            continue;
-        }
-        if let Some((key, refusal)) = seen.add(&peer, &entry.path) {
-            entry.problem(key, refusal);
-            are_all_valid = false;
-        }
-        remote.push(peer);
-    }
-
-    if !are_all_valid {
-        return None;
-    }
+    let remote = reader.remote_peers(section, others, local.as_ref())?;
     Some(Peers { local: local?, remote })
 }
 
@@ -100,6 +71,44 @@ impl Reader<'_> {
                        (or `singleNode: true` if there are no other hosts)";
         top.missing("localPeer", message);
         None
+    }
+
+    /// Parses the entries of `remotePeers`, each with its path; `None` if any is invalid or a duplicate.
+    fn remote_peers(
+        &self,
+        top: &Section<'_>,
+        others: Vec<(&Node, String)>,
+        local: Option<&Peer>,
+    ) -> Option<Vec<Peer>> {
+        let mut seen = DistinctPeers::default();
+        if let Some(local) = local {
+            // The first peer cannot be a duplicate, so there is no error to report.
+            seen.add(local, "localPeer");
+        }
+        let mut remote = Vec::new();
+        let mut are_all_valid = true;
+        for (node, path) in others {
+            let Some(entry) = Section::new(node, path, &KEYS, top.diagnostics) else {
+                are_all_valid = false;
+                continue;
+            };
+            let Some(peer) = self.peer(&entry) else {
+                are_all_valid = false;
+                continue;
+            };
+
+            // Hosts often share one list, so skip the local entry, as Go kube-vip does.
+            if local.is_some_and(|local| is_same_host(local, &peer)) {
+                continue;
+            }
+            if let Some((key, refusal)) = seen.add(&peer, &entry.path) {
+                entry.problem(key, refusal);
+                are_all_valid = false;
+            }
+            remote.push(peer);
+        }
+
+        are_all_valid.then_some(remote)
     }
 
     fn peer(&self, entry: &Section<'_>) -> Option<Peer> {

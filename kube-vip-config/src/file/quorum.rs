@@ -80,15 +80,23 @@ pub(super) fn read(
         section.problem("quorum", "a witness needs `remotePeers` and `election: quorum`");
     }
 
+    let has_quorum = !alone && matches!(method, None | Some("quorum"));
+    if !has_quorum {
+        report_without_quorum(section, method);
+        return ParsedElection::default();
+    }
+
+    let host_count = peers.map_or(1, |peers| peers.remote.len() + 1);
+    if let Some(warning) = even_number(host_count) {
+        section.diagnostics.notice("remotePeers", &warning);
+    }
+    let election = Election::Quorum(Box::new(quorum));
+    ParsedElection { election, preferences, ..ParsedElection::default() }
+}
+
+/// Reports the ignored keys or the invalid `election` of a host that uses neither a quorum nor VRRP.
+fn report_without_quorum(section: &Section<'_>, method: Option<&str>) {
     match method {
-        None | Some("quorum") if !alone => {
-            let host_count = peers.map_or(1, |peers| peers.remote.len() + 1);
-            if let Some(warning) = even_number(host_count) {
-                section.diagnostics.notice("remotePeers", &warning);
-            }
-            let election = Election::Quorum(Box::new(quorum));
-            return ParsedElection { election, preferences, ..ParsedElection::default() };
-        }
         None => report_unused_keys(section, "has no effect without other hosts"),
         Some("file") => report_unused_keys(section, "has no effect with `election: file`"),
         Some("quorum") => {
@@ -100,7 +108,6 @@ pub(super) fn read(
             section.problem("election", message);
         }
     }
-    ParsedElection::default()
 }
 
 /// Adds a notice for each key that is set although there is no quorum.

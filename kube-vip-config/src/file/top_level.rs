@@ -72,10 +72,7 @@ pub(super) fn read_tree(
 /// Builds the configuration from the top-level keys. It reads every key before failing, to report all errors, and
 /// returns `None` only after recording one.
 fn config(section: &Section<'_>, host: &str) -> Option<Config> {
-    // The instance, interface and local peer are filled in at the end.
-    let placeholder = Peer { id: String::new(), addresses: Vec::new(), port: 0, pods: Vec::new() };
-    let mut config = Config::new(String::new(), String::new(), placeholder);
-    keys::read(section, &mut config);
+    let mut config = with_plain_keys(section);
     let Config { single_node, start_as_leader, .. } = config;
 
     let (vips, subnets) = vips(section);
@@ -117,12 +114,7 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
 
     let Peers { local, remote } = peers?;
     let (interface, mut uplinks) = interfaces?;
-    // The interfaces of VRRP groups and their VIPs are uplinks too.
-    for name in ownership.interfaces.values() {
-        if !uplinks.contains(name) {
-            uplinks.push(name.clone());
-        }
-    }
+    add_vip_interfaces(&mut uplinks, &ownership);
 
     Some(Config {
         instance: instance?,
@@ -139,6 +131,23 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
         limits,
         ..config
     })
+}
+
+/// The defaults with the values of [`keys`]. The instance, interface and local peer are still placeholders.
+fn with_plain_keys(section: &Section<'_>) -> Config {
+    let placeholder = Peer { id: String::new(), addresses: Vec::new(), port: 0, pods: Vec::new() };
+    let mut config = Config::new(String::new(), String::new(), placeholder);
+    keys::read(section, &mut config);
+    config
+}
+
+/// Makes the interfaces of VRRP groups and their VIPs uplinks too.
+fn add_vip_interfaces(uplinks: &mut Vec<String>, ownership: &quorum::ParsedElection) {
+    for name in ownership.interfaces.values() {
+        if !uplinks.contains(name) {
+            uplinks.push(name.clone());
+        }
+    }
 }
 
 /// Adds a notice if there are VIPs and load balancers, but none of those has `bindToVip` or `listen`.

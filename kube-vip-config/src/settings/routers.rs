@@ -102,20 +102,11 @@ fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
     // Missing fields are empty.
     let [asn, password, multihop, port, rest] = [(); 5].map(|()| fields.next().unwrap_or_default());
 
-    let remote_as = match (asn.trim(), &address) {
-        ("" | "0", RouterAddress::Unnumbered(_)) => None,
-        ("", RouterAddress::Numbered(_)) => {
-            return Err(format!("the AS is missing; expected {FORM}"));
-        }
-        (asn, _) => Some(system(asn).map_err(|why| format!("AS: {why}"))?),
-    };
-
+    let remote_as = remote_as(asn, &address)?;
     let mut router = Router::new(address, remote_as);
     router.password = Password::new(password.as_bytes())?;
     if !multihop.trim().is_empty() {
-        let why = "MULTIHOP is invalid: expected true or false; a password cannot contain a colon";
-        let is_multihop = words::boolean(multihop.trim()).ok_or(why)?;
-        router.ttl = is_multihop.then_some(Router::MULTIHOP_TTL);
+        router.ttl = multihop_ttl(multihop)?;
     }
     if !port.trim().is_empty() {
         router.port = parse_in_range(port, 1, 65535).map_err(|why| format!("PORT: {why}"))? as u16;
@@ -135,6 +126,22 @@ fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
         return Err("passive: not supported for unnumbered peers".to_owned());
     }
     Ok(other.apply(router))
+}
+
+/// Parses the AS field; `None` if an unnumbered peer leaves it empty or 0.
+fn remote_as(text: &str, address: &RouterAddress) -> Result<Option<u32>, String> {
+    match (text.trim(), address) {
+        ("" | "0", RouterAddress::Unnumbered(_)) => Ok(None),
+        ("", RouterAddress::Numbered(_)) => Err(format!("the AS is missing; expected {FORM}")),
+        (asn, _) => system(asn).map(Some).map_err(|why| format!("AS: {why}")),
+    }
+}
+
+/// Parses the MULTIHOP field into the TTL that it asks for.
+fn multihop_ttl(text: &str) -> Result<Option<u8>, String> {
+    let why = "MULTIHOP is invalid: expected true or false; a password cannot contain a colon";
+    let is_multihop = words::boolean(text.trim()).ok_or(why)?;
+    Ok(is_multihop.then_some(Router::MULTIHOP_TTL))
 }
 
 /// Splits `OPTIONS:BFD`. Options may contain colons too, in communities and IPv6 addresses.

@@ -48,13 +48,7 @@ pub fn choose_hooks<'a>(
 ) -> BTreeMap<String, Uplink> {
     let uplinks: Vec<_> = names.into_iter().filter_map(|name| links.get_key_value(name)).collect();
 
-    let mut obstacles = BTreeMap::new();
-    for &(name, link) in &uplinks {
-        let upper = upper_uplink(link, &uplinks, links);
-        if let Some(obstacle) = uplink_obstacle(mode, link, upper, links) {
-            obstacles.insert(name, obstacle);
-        }
-    }
+    let obstacles = obstacles(mode, &uplinks, links);
     let may_keep_native = obstacles.values().all(|obstacle| obstacle.keeps_native);
 
     let mut planned = BTreeMap::new();
@@ -80,6 +74,22 @@ pub fn choose_hooks<'a>(
         planned.insert(name.clone(), uplink);
     }
     planned
+}
+
+/// The obstacles to XDP, by the name of the uplink that has one.
+fn obstacles<'a>(
+    mode: XdpMode,
+    uplinks: &[(&'a String, &Link)],
+    links: &Links,
+) -> BTreeMap<&'a String, Obstacle> {
+    let mut obstacles = BTreeMap::new();
+    for &(name, link) in uplinks {
+        let upper = upper_uplink(link, uplinks, links);
+        if let Some(obstacle) = uplink_obstacle(mode, link, upper, links) {
+            obstacles.insert(name, obstacle);
+        }
+    }
+    obstacles
 }
 
 /// The name of an uplink that is stacked on `link`.

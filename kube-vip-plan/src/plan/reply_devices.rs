@@ -27,14 +27,38 @@ const MAX_ROUTABLE: usize = 64;
 
 /// Selects the devices that replies may leave through: named ones, overlays, and a limited number of routable ones.
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
+    let has_side_devices = has_side_devices(view);
+    let mut devices = select(view);
+    devices.sort_by_key(|(_, link)| link.index);
+    let mut planned = BTreeMap::new();
+    for (name, link) in devices {
+        let mut device = reply_device(link);
+        let is_side_device =
+            has_side_devices && planned.len() < MAX_ROUTABLE && !is_port(view, link);
+        if is_side_device {
+            device.xdp = XdpMode::Tc;
+        }
+        planned.insert(name.clone(), device);
+    }
+    planned
+}
+
+/// Whether devices that a route can lead through need translation. Without eBPF, conntrack does that on every device.
+fn needs_routable(view: &View) -> bool {
+    view.config.reply_devices.by_kind && view.forwards.is_none() && uplinks::is_balancing(view)
+}
+
+/// Whether reply devices also get the balancer, so that clients behind them reach the VIPs.
+fn has_side_devices(view: &View) -> bool {
+    needs_routable(view) && view.is_plain_host() && view.config.xdp_mode != XdpMode::None
+}
+
+/// The links, with their names, that become reply devices.
+fn select(view: &View) -> Vec<(&String, &Link)> {
     let rules = &view.config.reply_devices;
     let tunnel_group = LinkGroups::of(&view.config.instance).wireguard();
-    // Without eBPF, conntrack translates replies on every device.
-    let needs_routable = rules.by_kind && view.forwards.is_none() && uplinks::is_balancing(view);
-
-    // Side devices also get the balancer, so that clients behind them reach the VIPs.
-    let has_side_devices =
-        needs_routable && view.is_plain_host() && view.config.xdp_mode != XdpMode::None;
+    let needs_routable = needs_routable(view);
+    let has_side_devices = has_side_devices(view);
 
     let mut devices = Vec::new();
     let mut routable = Vec::new();
@@ -58,19 +82,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     routable.sort_by_key(|(_, link)| link.index);
     routable.truncate(MAX_ROUTABLE);
     devices.extend(routable);
-
-    devices.sort_by_key(|(_, link)| link.index);
-    let mut planned = BTreeMap::new();
-    for (name, link) in devices {
-        let mut device = reply_device(link);
-        let is_side_device =
-            has_side_devices && planned.len() < MAX_ROUTABLE && !is_port(view, link);
-        if is_side_device {
-            device.xdp = XdpMode::Tc;
-        }
-        planned.insert(name.clone(), device);
-    }
-    planned
+    devices
 }
 
 /// Whether a reply device gets the balancer too, provided that the uplinks use TC.

@@ -202,7 +202,16 @@ fn withhold_reason(
         return Some(Withheld::NotOwner);
     }
 
-    // Services may share an address: one that can be served here is enough.
+    reason_of_all_ports(view, &ports, address)
+}
+
+/// The first port's reason to withhold the route, if every port has one. Services may share an address, and one that
+/// can be served here is enough.
+fn reason_of_all_ports(
+    view: &View,
+    ports: &[(&config::TransportAddr, &Arc<LoadBalancer>)],
+    address: &IpAddr,
+) -> Option<Withheld> {
     let mut first_reason = None;
     for (_, balancer) in ports {
         // A port without a reason ends the search with `None`.

@@ -73,7 +73,7 @@ pub(super) fn restore_paths(
         return;
     }
 
-    let is_direct = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::DirectRoute);
+    let port = Port { topology, balancer, vip, has_usable_backend, uses_nftables };
     let is_service = !view.config.load_balancers.contains(balancer);
     let mut has_changed = false;
     for backend in backends.values_mut() {
@@ -91,27 +91,49 @@ pub(super) fn restore_paths(
         }
 
         has_changed = true;
-        if uses_nftables {
-            // nftables ends the UDP flows of a backend without a path.
-            backend.way = ForwardingPath::Kernel(view.config.local_peer.id.clone());
-            if has_usable_backend {
-                backend.weight = 0;
-            }
-        } else if is_direct
-            && let Some((peer, Silence::Brief)) = former_peer(topology, balancer, backend, vip)
-        {
-            backend.way = topology.to_peer(peer, vip);
-            // Datagrams of other backends' clients must not look for their session there.
-            frontend.silent |= has_usable_backend;
-        } else if !has_usable_backend {
-            // A retransmitted SYN may find the host back.
-            frontend.silent = true;
-        }
+        frontend.silent |= port.await_backend(backend);
     }
 
     if has_changed {
         frontend.backends = backends;
         frontend.pods = None;
+    }
+}
+
+/// A load balancer on one VIP, as it is before any path is restored.
+struct Port<'a, 'view> {
+    topology: &'a Topology<'view>,
+    balancer: &'a LoadBalancer,
+    vip: IpAddr,
+    has_usable_backend: bool,
+    uses_nftables: bool,
+}
+
+impl Port<'_, '_> {
+    /// Gives a backend whose host may return a path, if one is possible. Returns whether the frontend must drop rather
+    /// than refuse connections.
+    fn await_backend(&self, backend: &mut Backend) -> bool {
+        let Self { topology, balancer, vip, has_usable_backend, uses_nftables } = *self;
+        if uses_nftables {
+            // nftables ends the UDP flows of a backend without a path.
+            backend.way = ForwardingPath::Kernel(topology.view.config.local_peer.id.clone());
+            if has_usable_backend {
+                backend.weight = 0;
+            }
+            return false;
+        }
+
+        let is_direct = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::DirectRoute);
+        if is_direct
+            && let Some((peer, Silence::Brief)) = former_peer(topology, balancer, backend, vip)
+        {
+            backend.way = topology.to_peer(peer, vip);
+            // Datagrams of other backends' clients must not look for their session there.
+            return has_usable_backend;
+        }
+
+        // A retransmitted SYN may find the host back.
+        !has_usable_backend
     }
 }
 

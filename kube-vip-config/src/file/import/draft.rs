@@ -120,11 +120,7 @@ impl<'a> Draft<'a> {
             return None;
         }
 
-        let interface = self.interface.take().or_else(|| self.environment.interface());
-        if interface.is_none() && !self.has_flag("interface") {
-            messages.differs("the files name no interface; assuming eth0 (--interface)");
-        }
-
+        let interface = self.take_interface(messages);
         let uses_kernel = self.balancers.iter().any(|balancer| !balancer.is_proxied());
         if uses_kernel {
             messages.differs(
@@ -155,6 +151,15 @@ impl<'a> Draft<'a> {
             .node();
         self.flags.apply_to(&mut root);
         Some(root)
+    }
+
+    /// The interface that the files name, or else that of the default route. Reports if the flags name none either.
+    fn take_interface(&mut self, messages: &mut Messages) -> Option<String> {
+        let interface = self.interface.take().or_else(|| self.environment.interface());
+        if interface.is_none() && !self.has_flag("interface") {
+            messages.differs("the files name no interface; assuming eth0 (--interface)");
+        }
+        interface
     }
 }
 

@@ -21,9 +21,12 @@ use anyhow::{Error, Result, anyhow, ensure};
 
 use self::draft::Draft;
 use self::messages::{Level, Messages};
+use self::statement::Statement;
 use self::syntax::{Dialect, Parser};
 use super::{Overrides, render, top_level};
+use crate::config::Config;
 use crate::text::words::printable;
+use crate::text::yaml::Node;
 
 /// The limit on all files together, with their includes.
 pub const MAX_BYTES: usize = 1 << 20;
@@ -123,54 +126,92 @@ pub fn convert_with(
     environment: &dyn Environment,
     options: Options,
 ) -> Result<Conversion> {
-    let mut parser = Parser::new(environment);
     let mut messages = Messages::default();
-    let mut of_keepalived = Vec::new();
-    let mut of_haproxy = Vec::new();
-    for path in paths {
-        match parser.parse(path)? {
-            (_, statements) if statements.is_empty() => {
-                messages.differs(format!("{}: the file has no settings", path.display()));
-            }
-            (Dialect::Keepalived, statements) => of_keepalived.extend(statements),
-            (Dialect::HaProxy, statements) => of_haproxy.extend(statements),
-        }
-    }
+    let files = Files::parse(paths, environment, &mut messages)?;
 
     // HAProxy's ports depend on keepalived's VIPs, and keepalived's scripts on whether HAProxy is replaced.
     let mut draft = Draft::new(flags, environment, options);
-    let instances = keepalived::Instances::read(&of_keepalived, &mut draft)?;
-    let fate = haproxy::convert(&of_haproxy, &mut draft)?;
+    let instances = keepalived::Instances::read(&files.keepalived, &mut draft)?;
+    let fate = haproxy::convert(&files.haproxy, &mut draft)?;
     if options.prefers_kernel && draft.balancers.iter().any(|balancer| !balancer.is_proxied()) {
         messages.differs(haproxy::KERNEL_TRADE_OFF);
     }
     instances.convert(&fate, &mut draft)?;
 
-    for statement in &of_keepalived {
-        statement.report(keepalived::effect, &mut messages);
-    }
     let keep_reason = if let haproxy::Fate::Kept(reason) = fate { Some(reason) } else { None };
-    if let Some(reason) = &keep_reason {
-        ensure!(
+    files.report_keepalived(&mut messages);
+    match &keep_reason {
+        Some(reason) => ensure!(
             draft.has_vips(),
             "nothing to import: {reason}, so keep HAProxy; for a VIP in front of it, add keepalived's file or --vip"
-        );
-    } else {
-        for statement in &of_haproxy {
-            statement.report(haproxy::effect, &mut messages);
-        }
+        ),
+        None => files.report_haproxy(&mut messages),
     }
 
     let root = draft.finish(&mut messages).ok_or_else(|| nothing_to_import(&messages))?;
-    // The result is validated like any file. Its line numbers are statement ids, which lead an error back to its source.
-    let config = top_level::read_tree(&root, "", "localhost", flags).map_err(|error| {
-        let id = error.problems().first().and_then(|problem| problem.line);
-        match of_keepalived.iter().chain(&of_haproxy).find_map(|statement| statement.find(id?)) {
-            Some(statement) => statement.error(error),
-            None => error.into(),
-        }
-    })?;
+    let config = files.validate(&root, flags)?;
+    Ok(conversion(&root, &config, &messages, keep_reason))
+}
 
+/// The top-level statements of all files, by dialect.
+#[derive(Default)]
+struct Files {
+    keepalived: Vec<Statement>,
+    haproxy: Vec<Statement>,
+}
+
+impl Files {
+    fn parse(
+        paths: &[PathBuf],
+        environment: &dyn Environment,
+        messages: &mut Messages,
+    ) -> Result<Self> {
+        let mut parser = Parser::new(environment);
+        let mut files = Self::default();
+        for path in paths {
+            match parser.parse(path)? {
+                (_, statements) if statements.is_empty() => {
+                    messages.differs(format!("{}: the file has no settings", path.display()));
+                }
+                (Dialect::Keepalived, statements) => files.keepalived.extend(statements),
+                (Dialect::HaProxy, statements) => files.haproxy.extend(statements),
+            }
+        }
+        Ok(files)
+    }
+
+    fn report_keepalived(&self, messages: &mut Messages) {
+        for statement in &self.keepalived {
+            statement.report(keepalived::effect, messages);
+        }
+    }
+
+    fn report_haproxy(&self, messages: &mut Messages) {
+        for statement in &self.haproxy {
+            statement.report(haproxy::effect, messages);
+        }
+    }
+
+    /// Validates the result like any file. Its line numbers are statement ids, which lead an error back to its source.
+    fn validate(&self, root: &Node, flags: &Overrides) -> Result<Config> {
+        top_level::read_tree(root, "", "localhost", flags).map_err(|error| {
+            let id = error.problems().first().and_then(|problem| problem.line);
+            let mut statements = self.keepalived.iter().chain(&self.haproxy);
+            match statements.find_map(|statement| statement.find(id?)) {
+                Some(statement) => statement.error(error),
+                None => error.into(),
+            }
+        })
+    }
+}
+
+/// Renders the file and the messages. `keep_reason` says why HAProxy must keep running, if it must.
+fn conversion(
+    root: &Node,
+    config: &Config,
+    messages: &Messages,
+    keep_reason: Option<String>,
+) -> Conversion {
     let breaking = messages.lines(Level::Breaking);
     let different = messages.lines(Level::Different);
     let head = if keep_reason.is_some() {
@@ -180,8 +221,8 @@ pub fn convert_with(
     };
     let keeps_haproxy = keep_reason
         .map(|reason| format!("keep HAProxy, and disable only keepalived: {}", printable(&reason)));
-    let yaml = head.to_owned() + &render::file(&root, &config) + &messages.appendix();
-    Ok(Conversion { yaml, breaking, different, no_effect: messages.summary(), keeps_haproxy })
+    let yaml = head.to_owned() + &render::file(root, config) + &messages.appendix();
+    Conversion { yaml, breaking, different, no_effect: messages.summary(), keeps_haproxy }
 }
 
 /// The error for an empty result, with the gravest message as its cause.

@@ -172,27 +172,41 @@ impl Statement {
 
     /// Reports the notes and everything that was not imported, for the whole block. `effect` rates omitted directives.
     pub(super) fn report(&self, effect: fn(&Self) -> Effect, out: &mut Messages) {
-        let used = self.used.borrow();
         let mut notes = self.notes.borrow().clone();
-        let is_omitted = self.skipped.get() || used.is_empty();
+        let is_omitted = self.skipped.get() || self.used.borrow().is_empty();
         if !is_omitted {
-            // Only the first unread word is shown, since the next may be a password.
-            if let Some(index) = (0..self.words.len()).find(|index| !used.contains(index)) {
-                let word = quote(self.peek(index));
-                notes.insert((
-                    Level::Breaking,
-                    format!("{word} is unknown here, and was not imported"),
-                ));
-            }
-            if let Some(caveat) = self.caveat {
-                notes.insert((Level::Breaking, caveat.to_owned()));
-            }
+            self.add_unread_notes(&mut notes);
         } else if notes.is_empty() {
             let (level, text) =
                 effect(self).unwrap_or((Level::Breaking, "unknown here, and was not imported"));
             notes.insert((level, text.to_owned()));
         }
 
+        self.add_messages(notes, out);
+
+        if !is_omitted {
+            for child in &self.children {
+                child.report(effect, out);
+            }
+        }
+    }
+
+    /// Adds notes on what an imported statement lacks: a word that was not read, and its caveat.
+    fn add_unread_notes(&self, notes: &mut BTreeSet<(Level, String)>) {
+        let used = self.used.borrow();
+        // Only the first unread word is shown, since the next may be a password.
+        if let Some(index) = (0..self.words.len()).find(|index| !used.contains(index)) {
+            let word = quote(self.peek(index));
+            let text = format!("{word} is unknown here, and was not imported");
+            notes.insert((Level::Breaking, text));
+        }
+        if let Some(caveat) = self.caveat {
+            notes.insert((Level::Breaking, caveat.to_owned()));
+        }
+    }
+
+    /// Turns notes into messages that start with the keyword. For a note without effect, the keyword is all.
+    fn add_messages(&self, notes: BTreeSet<(Level, String)>, out: &mut Messages) {
         let keyword = if self.is("option") {
             shorten(&format!("option {}", self.peek(1)))
         } else {
@@ -205,12 +219,6 @@ impl Statement {
                 format!("{keyword}: {note}")
             };
             out.add(level, (&self.file, self.line), text);
-        }
-
-        if !is_omitted {
-            for child in &self.children {
-                child.report(effect, out);
-            }
         }
     }
 }

@@ -123,13 +123,9 @@ impl<'a> Parser<'a> {
                 let mut words = part.to_vec();
                 let brace = words.pop_if(|word| is_brace(word));
                 if !words.is_empty() {
-                    self.statements += 1;
-                    ensure!(
-                        self.statements <= MAX_STATEMENTS,
-                        error(&format!("more than {MAX_STATEMENTS} directives"))
-                    );
+                    let id = self.next_id().map_err(|text| error(&text))?;
                     let statement = Statement {
-                        id: self.statements,
+                        id,
                         file: Rc::clone(&file),
                         line,
                         words,
@@ -147,6 +143,15 @@ impl<'a> Parser<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Counts a statement against the limit, and returns its id.
+    fn next_id(&mut self) -> Result<u64, String> {
+        self.statements += 1;
+        if self.statements > MAX_STATEMENTS {
+            return Err(format!("more than {MAX_STATEMENTS} directives"));
+        }
+        Ok(self.statements)
     }
 
     fn current_block(&mut self) -> &mut Vec<Statement> {
@@ -179,11 +184,15 @@ impl<'a> Parser<'a> {
             statement.peek(0).strip_prefix("include"),
             Some("" | "r" | "m" | "w" | "b" | "a")
         );
-        if !is_include {
-            self.current_block().push(statement);
-            return Ok(());
+        if is_include {
+            return self.include(statement, path, depth);
         }
+        self.current_block().push(statement);
+        Ok(())
+    }
 
+    /// Parses the files that match an `include` statement, relative to the including file at `path`.
+    fn include(&mut self, statement: Statement, path: &Path, depth: usize) -> Result<()> {
         ensure!(
             depth < MAX_INCLUDE_DEPTH,
             statement.error(format!("more than {MAX_INCLUDE_DEPTH} levels of includes"))

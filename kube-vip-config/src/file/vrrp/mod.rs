@@ -12,7 +12,7 @@ use super::command;
 use super::reader::Section;
 use crate::config::GroupOptions;
 use crate::config::vrrp::{Group, Notify, Password, State, Version};
-use crate::text::yaml::Value;
+use crate::text::yaml::{Node, Value};
 
 const KEYS: [&str; 25] = [
     "id",
@@ -61,10 +61,7 @@ pub(super) fn read(
     top: &Section<'_>,
     vips: &[IpAddr],
 ) -> (Vec<(Group, GroupOptions)>, BTreeMap<IpAddr, String>) {
-    let nodes = match top.get("vrrp") {
-        Some(node) if !matches!(node.value, Value::List(_)) => vec![(node, top.path_of("vrrp"))],
-        _ => top.list("vrrp"),
-    };
+    let nodes = group_nodes(top);
     if !(1..=MAX_GROUPS).contains(&nodes.len()) {
         top.missing("vrrp", &format!("expected 1 to {MAX_GROUPS} groups, e.g. `vrrp: {{id: 51}}`"));
         return Default::default();
@@ -90,19 +87,7 @@ pub(super) fn read(
                 format!("{} is used twice on one interface; choose another", group.id),
             );
         }
-        let mut in_other_groups = BTreeSet::new();
-        for vip in &group.vips {
-            let was_unassigned = unassigned.remove(vip);
-            if !was_unassigned {
-                in_other_groups.insert(*vip);
-            }
-        }
-        if let Some(vip) = in_other_groups.first() {
-            section.problem(
-                "vip",
-                format!("{vip} is already in another group; list each group's own VIPs"),
-            );
-        }
+        assign_vips(&section, &group, &mut unassigned);
 
         if let Some(name) = &group.interface {
             interfaces.extend(group.vips.iter().map(|vip| (*vip, name.clone())));
@@ -120,6 +105,31 @@ pub(super) fn read(
     }
     interfaces.retain(|_, name| Some(&*name) != primary.as_ref());
     (groups, interfaces)
+}
+
+/// The entries of `vrrp` with their paths. A single group needs no list.
+fn group_nodes<'a>(top: &Section<'a>) -> Vec<(&'a Node, String)> {
+    match top.get("vrrp") {
+        Some(node) if !matches!(node.value, Value::List(_)) => vec![(node, top.path_of("vrrp"))],
+        _ => top.list("vrrp"),
+    }
+}
+
+/// Removes a group's VIPs from `unassigned`, and reports the lowest one that an earlier group has taken.
+fn assign_vips(section: &Section<'_>, group: &Group, unassigned: &mut BTreeSet<&IpAddr>) {
+    let mut in_other_groups = BTreeSet::new();
+    for vip in &group.vips {
+        let was_unassigned = unassigned.remove(vip);
+        if !was_unassigned {
+            in_other_groups.insert(*vip);
+        }
+    }
+    if let Some(vip) = in_other_groups.first() {
+        section.problem(
+            "vip",
+            format!("{vip} is already in another group; list each group's own VIPs"),
+        );
+    }
 }
 
 /// Parses one group, which has all VIPs unless it lists its own, and reports settings that conflict.

@@ -21,11 +21,7 @@ const ROUTE_TYPES: [u8; 5] = [UNICAST, 2, 6, 7, 8];
 impl Reader<'_> {
     /// Reads the BGP speaker and its routers, of which there must be at least one source.
     pub(super) fn bgp(&mut self) -> Bgp {
-        let mut other_family = OtherFamily::default();
-        for name in ["mpbgp_nexthop", "mpbgp_ipv4", "mpbgp_ipv6"] {
-            self.optional(name, |text| other_family.set(name, text));
-        }
-
+        let other_family = self.other_family();
         let listed = routers(self.settings.text("bgp_peers"), other_family);
         // An invalid list has its own errors, and must not be reported as missing too.
         let is_listed = listed.as_ref().map_or(true, |all| !all.is_empty());
@@ -61,6 +57,15 @@ impl Reader<'_> {
             annotations,
             secret,
         }
+    }
+
+    /// Reads the default next hops for the IP family that a session does not use.
+    fn other_family(&mut self) -> OtherFamily {
+        let mut other_family = OtherFamily::default();
+        for name in ["mpbgp_nexthop", "mpbgp_ipv4", "mpbgp_ipv6"] {
+            self.optional(name, |text| other_family.set(name, text));
+        }
+        other_family
     }
 
     fn single_router(&mut self) -> Option<Router> {

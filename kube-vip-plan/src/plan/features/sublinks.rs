@@ -168,6 +168,24 @@ fn attach_macvlan(
     parent: &Link,
     links: &mut BTreeMap<String, Sublink>,
 ) -> Result<Option<Attachment>, String> {
+    reject_conflicts(view, macvlan)?;
+    if is_outdated(view, macvlan, parent) {
+        return Ok(None);
+    }
+
+    let sublink = Sublink {
+        parent: parent.index,
+        kind: SublinkKind::Macvlan(Arc::clone(macvlan)),
+        found: view.links.get(&macvlan.name).map(|link| (link.index, link.up)),
+    };
+    links.insert(macvlan.name.clone(), sublink);
+
+    Ok(is_up(view, macvlan)
+        .then_some(Attachment { interface: parent.index, mac: Mac(macvlan.mac) }))
+}
+
+/// Fails if the macvlan's MAC address or name belongs to something else, such as a node or a VLAN.
+fn reject_conflicts(view: &View, macvlan: &Macvlan) -> Result<(), String> {
     let mac = Mac(macvlan.mac);
     if is_foreign(view, mac) {
         return Err(format!(
@@ -184,25 +202,20 @@ fn attach_macvlan(
             macvlan.name
         ));
     }
+    Ok(())
+}
+
+/// Whether a link is in the macvlan's way: one of its name with other settings, or else one with its MAC address.
+fn is_outdated(view: &View, macvlan: &Macvlan, parent: &Link) -> bool {
+    let mac = Mac(macvlan.mac);
+    let Some(link) = view.links.get(&macvlan.name) else {
+        return view.links.values().any(|link| link.mac == mac);
+    };
 
     // A macvlan above a macvlan gets the same parent (drivers/net/macvlan.c, `macvlan_common_newlink`).
     let lower = if parent.kind == "macvlan" { parent.parent } else { Some(parent.index) };
-    let is_outdated = match found {
-        Some(link) => link.mac != mac || link.parent != lower || link.group != groups.macvlan,
-        None => view.links.values().any(|link| link.mac == mac),
-    };
-    if is_outdated {
-        return Ok(None);
-    }
-
-    let sublink = Sublink {
-        parent: parent.index,
-        kind: SublinkKind::Macvlan(Arc::clone(macvlan)),
-        found: found.map(|link| (link.index, link.up)),
-    };
-    links.insert(macvlan.name.clone(), sublink);
-
-    Ok(is_up(view, macvlan).then_some(Attachment { interface: parent.index, mac }))
+    let group = LinkGroups::of(&view.config.instance).macvlan;
+    link.mac != mac || link.parent != lower || link.group != group
 }
 
 /// Whether this agent has set up a macvlan.

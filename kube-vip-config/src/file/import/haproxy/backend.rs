@@ -13,6 +13,7 @@ use super::server::{self, Options};
 use super::{Proxy, Time, out_of_scope};
 use crate::file::import::balancer::{Balancer, Server, check_server_count};
 use crate::file::import::draft::Draft;
+use crate::file::import::map::Map;
 use crate::file::import::statement::Statement;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -33,56 +34,91 @@ pub(super) fn complete<'a>(
     let mut servers = servers(&lines, backend, ports, draft)?;
     let mut choice = Choice::read(backend, &lines, &mut servers)?;
 
-    let proxy_protocol = lines.first().and_then(Options::proxy_protocol);
-    if let Some(other) = lines.iter().find(|line| line.proxy_protocol() != proxy_protocol) {
-        return Err(out_of_scope(other.line, "`send-proxy` on only some servers"));
-    }
+    let server_settings = ServerSettings::read(&lines)?;
 
-    let closes_failed = lines.iter().any(|line| line.has("on-marked-down"));
-    let closes_backups = lines.iter().any(|line| line.has("on-marked-up"));
-    let slow_start =
-        lines.iter().find_map(|line| line.time("slowstart").transpose()).transpose()?;
-
-    // The first of these that applies keeps the port from the kernel.
-    let proxy_reasons = [
-        (choice.algorithm == Some("leastconn"), "leastconn"),
-        (choice.algorithm == Some("single"), "sticking to one server"),
-        (choice.algorithm == Some("first"), "`balance first`"),
-        (proxy_protocol.is_some(), "send-proxy"),
-        (closes_failed || closes_backups, "closing connections"),
-        (servers.iter().any(is_on_loopback), "a server on loopback"),
-        (changes_ip_version(&balancer, &servers), "changing the IP version"),
-        (balancer.needs_proxy, "v6only"),
-        (balancer.is_proxied(), "an address that no vrrp_instance holds"),
-        (sections.forwards_client_address(), "forwardfor"),
-        (!ports.is_single(), "a large range of ports"),
-        (choice.is_sticky() && has_other_ports, "giving a client one server on all its ports"),
-    ];
+    let has_shared_choice = choice.is_sticky() && has_other_ports;
+    let proxy_reason = choice
+        .proxy_reason()
+        .or(server_settings.proxy_reason())
+        .or(proxy_reason(&balancer, &servers, sections, ports))
+        .or(has_shared_choice.then_some("giving a client one server on all its ports"));
     if !draft.options.prefers_kernel {
         balancer.needs_proxy = true;
-    } else if let Some((_, reason)) = proxy_reasons.iter().find(|(applies, _)| *applies) {
+    } else if let Some(reason) = proxy_reason {
         backend.section.differs(format!("uses the TCP proxy, for {reason}"));
         balancer.needs_proxy = true;
     } else {
         choice.adapt_to_kernel(sections, &lines);
     }
 
-    let mut map = balancer
-        .map
-        .text("algorithm", choice.algorithm)
-        .text("sessionAffinity", choice.has_affinity.then_some("ClientIP"))
-        .duration("sessionAffinityTimeout", choice.affinity_timeout)
-        .text("proxyProtocol", proxy_protocol)
-        .switch("closeFailed", closes_failed)
-        .switch("closeBackups", closes_backups)
-        .switch("allBackups", choice.uses_all_backups)
-        .duration("slowStart", slow_start.filter(|time| *time >= SECOND));
+    let mut map = add_keys(balancer.map, &choice, &server_settings);
     if balancer.needs_proxy {
         map = sections.add_proxy_keys(map, choice.is_sticky())?;
     }
 
     let affinity_of = choice.has_affinity.then_some(backend.section);
     Ok(Balancer { map, servers, affinity_of, ..balancer })
+}
+
+/// The first thing about the addresses, ports or headers that keeps a port from the kernel.
+fn proxy_reason(
+    balancer: &Balancer<'_>,
+    servers: &[Server<'_>],
+    sections: Sections<'_, '_>,
+    ports: PortRange,
+) -> Option<&'static str> {
+    let reasons = [
+        (servers.iter().any(is_on_loopback), "a server on loopback"),
+        (changes_ip_version(balancer, servers), "changing the IP version"),
+        (balancer.needs_proxy, "v6only"),
+        (balancer.is_proxied(), "an address that no vrrp_instance holds"),
+        (sections.forwards_client_address(), "forwardfor"),
+        (!ports.is_single(), "a large range of ports"),
+    ];
+    reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+}
+
+/// Adds the keys that say how servers are chosen and treated.
+fn add_keys(map: Map, choice: &Choice, settings: &ServerSettings) -> Map {
+    map.text("algorithm", choice.algorithm)
+        .text("sessionAffinity", choice.has_affinity.then_some("ClientIP"))
+        .duration("sessionAffinityTimeout", choice.affinity_timeout)
+        .text("proxyProtocol", settings.proxy_protocol)
+        .switch("closeFailed", settings.closes_failed)
+        .switch("closeBackups", settings.closes_backups)
+        .switch("allBackups", choice.uses_all_backups)
+        .duration("slowStart", settings.slow_start.filter(|time| *time >= SECOND))
+}
+
+/// The options that HAProxy has for each server, and kube-vip for the whole load balancer.
+struct ServerSettings {
+    proxy_protocol: Option<&'static str>,
+    closes_failed: bool,
+    closes_backups: bool,
+    slow_start: Option<Duration>,
+}
+
+impl ServerSettings {
+    fn read(lines: &[Options<'_>]) -> Result<Self> {
+        let proxy_protocol = lines.first().and_then(Options::proxy_protocol);
+        if let Some(other) = lines.iter().find(|line| line.proxy_protocol() != proxy_protocol) {
+            return Err(out_of_scope(other.line, "`send-proxy` on only some servers"));
+        }
+
+        let closes_failed = lines.iter().any(|line| line.has("on-marked-down"));
+        let closes_backups = lines.iter().any(|line| line.has("on-marked-up"));
+        let slow_start =
+            lines.iter().find_map(|line| line.time("slowstart").transpose()).transpose()?;
+        Ok(Self { proxy_protocol, closes_failed, closes_backups, slow_start })
+    }
+
+    /// The first of these settings that only the TCP proxy supports.
+    fn proxy_reason(&self) -> Option<&'static str> {
+        if self.proxy_protocol.is_some() {
+            return Some("send-proxy");
+        }
+        (self.closes_failed || self.closes_backups).then_some("closing connections")
+    }
 }
 
 fn is_on_loopback(server: &Server<'_>) -> bool {
@@ -152,6 +188,16 @@ struct Choice {
 impl Choice {
     fn is_sticky(&self) -> bool {
         self.has_affinity || self.algorithm == Some("source")
+    }
+
+    /// The algorithm, as messages name it, if only the TCP proxy has it.
+    fn proxy_reason(&self) -> Option<&'static str> {
+        match self.algorithm? {
+            "leastconn" => Some("leastconn"),
+            "single" => Some("sticking to one server"),
+            "first" => Some("`balance first`"),
+            _ => None,
+        }
     }
 
     /// Replaces or reports what the kernel cannot do.

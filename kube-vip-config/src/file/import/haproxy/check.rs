@@ -24,24 +24,12 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
     let connection = Connection::read(server, &rules)?;
     let check = protocol_keys(server.line, option, &rules, &connection)?;
 
-    if connection.is_tls
-        && server.has("ca-file")
-        && server.value::<String>("verify")?.is_none_or(|verify| verify != "none")
-    {
-        server.line.differs("the check verifies no certificate; set `caFile` for that");
-    }
     if connection.is_tls {
-        server.line.differs(
-            "the check needs TLS 1.3, or 1.2 with ECDHE; use `type: tls-hello` for an older server",
-        );
+        report_tls_differences(server)?;
     }
 
     let period = server.time("inter")?.unwrap_or(Duration::from_secs(2));
-    let timeout = backend.get("timeout check").map(|line| line.parse::<Time>(2)).transpose()?;
-    let timeout = match timeout {
-        Some(Time(timeout)) if timeout.as_millis() >= MIN_TIMEOUT_MS => timeout,
-        _ => period,
-    };
+    let timeout = timeout(backend)?.unwrap_or(period);
     let is_http = option.is_some_and(|option| option.is("option httpchk"));
     // An HTTP check has set `host` already.
     let server_name = if connection.is_tls && !is_http { connection.name } else { None };
@@ -58,6 +46,26 @@ pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u1
         .duration("timeout", Some(timeout))
         .number("fall", server.value::<u32>("fall")?)
         .number("rise", server.value::<u32>("rise")?))
+}
+
+/// Reports how a check over TLS differs from HAProxy's.
+fn report_tls_differences(server: &Options<'_>) -> Result<()> {
+    if server.has("ca-file")
+        && server.value::<String>("verify")?.is_none_or(|verify| verify != "none")
+    {
+        server.line.differs("the check verifies no certificate; set `caFile` for that");
+    }
+    server.line.differs(
+        "the check needs TLS 1.3, or 1.2 with ECDHE; use `type: tls-hello` for an older server",
+    );
+    Ok(())
+}
+
+/// Reads `timeout check`; `None` if it is not set, or too short.
+fn timeout(backend: &Proxy<'_>) -> Result<Option<Duration>> {
+    let Some(line) = backend.get("timeout check") else { return Ok(None) };
+    let Time(timeout) = line.parse(2)?;
+    Ok((timeout.as_millis() >= MIN_TIMEOUT_MS).then_some(timeout))
 }
 
 /// The check's type, and what it sends and expects.
@@ -152,25 +160,30 @@ impl Connection {
                 return Err(out_of_scope(rule, "a check with further connections"));
             }
 
-            let inherits = rule.option(2, "default").is_some();
-            rule.ignore_option(2, "linger");
-            rule.ignore_argument(2, "alpn")?;
-            let proxy_protocol = if rule.option(2, "send-proxy").is_some() {
-                Some(check_protocol)
-            } else if inherits {
-                connection.proxy_protocol
-            } else {
-                None
-            };
-
-            connection = Self {
-                port: rule.argument(2, "port")?.or(connection.port),
-                is_tls: rule.option(2, "ssl").is_some() || (inherits && connection.is_tls),
-                name: rule.argument(2, "sni")?.or(connection.name),
-                proxy_protocol,
-            };
+            connection = connection.with_connect_rule(rule, check_protocol)?;
         }
         Ok(connection)
+    }
+
+    /// Applies a `connect` rule. `check_protocol` is the PROXY protocol version that its `send-proxy` turns on.
+    fn with_connect_rule(self, rule: &Statement, check_protocol: &'static str) -> Result<Self> {
+        let inherits = rule.option(2, "default").is_some();
+        rule.ignore_option(2, "linger");
+        rule.ignore_argument(2, "alpn")?;
+        let proxy_protocol = if rule.option(2, "send-proxy").is_some() {
+            Some(check_protocol)
+        } else if inherits {
+            self.proxy_protocol
+        } else {
+            None
+        };
+
+        Ok(Self {
+            port: rule.argument(2, "port")?.or(self.port),
+            is_tls: rule.option(2, "ssl").is_some() || (inherits && self.is_tls),
+            name: rule.argument(2, "sni")?.or(self.name),
+            proxy_protocol,
+        })
     }
 }
 
@@ -221,6 +234,20 @@ fn http(
         }
     }
 
+    let has_expectation = rules.iter().any(|rule| rule.peek(1) == "expect");
+    let ranges = if has_expectation { status_ranges(&statuses) } else { Vec::new() };
+
+    Ok(add_request_keys(check, option, request, server_name, ranges))
+}
+
+/// Adds the keys of an HTTP check's request, and the `ranges` of healthy statuses.
+fn add_request_keys(
+    check: Map,
+    option: &Statement,
+    request: Request,
+    server_name: Option<String>,
+    ranges: Vec<String>,
+) -> Map {
     let Request { method, mut path, mut headers, is_http_1_1 } = request;
     if !path.starts_with('/') && path != "*" {
         path = path_of_uri(&path).unwrap_or("/".into());
@@ -237,16 +264,13 @@ fn http(
     // `host` is the TLS server name too, so a Host header beside another name stays a header.
     let host = if server_name.is_none() { take_host(&mut headers) } else { None };
 
-    let has_expectation = rules.iter().any(|rule| rule.peek(1) == "expect");
-    let ranges = if has_expectation { status_ranges(&statuses) } else { Vec::new() };
-
-    Ok(check
+    check
         .text("method", (method != "GET").then_some(method))
         .text("path", Some(path))
         .text("host", host.or(option_host.cloned()).or(server_name))
         .texts("headers", headers)
         .texts("status", ranges)
-        .text("httpVersion", version))
+        .text("httpVersion", version)
 }
 
 fn path_of_uri(text: &str) -> Option<String> {

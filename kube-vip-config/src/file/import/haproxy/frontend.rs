@@ -29,6 +29,15 @@ impl PortRange {
     pub(super) fn is_single(self) -> bool {
         self.first == self.last
     }
+
+    /// A range for each port, or the whole range if it has more than [`MAX_PORTS`].
+    fn split_if_small(self) -> Vec<Self> {
+        let ports = self.first..=self.last;
+        if ports.len() > MAX_PORTS {
+            return vec![self];
+        }
+        ports.map(|port| Self { first: port, last: port }).collect()
+    }
 }
 
 impl fmt::Display for PortRange {
@@ -68,19 +77,13 @@ pub(super) fn convert<'a>(
     }
 
     let ports = ports(section, draft)?;
-    let is_http = sections.is_http();
-    if let Some(rule) = sections.statements().find(|line| effects::needs_haproxy(line, is_http)) {
-        let what = if rule.is("option") { quote(rule.peek(1)) } else { "this rule".into() };
-        return Err(out_of_scope(rule, what));
-    }
+    reject_haproxy_rules(sections)?;
     section.take_all();
     backend.section.take_all();
 
-    // Scripts that fetch the statistics page will fail. The path `/` would match nearly any script.
-    for line in sections.statements() {
-        if is_http && line.is("stats uri") && line.peek(2).len() > 1 {
-            known.closed_paths.insert(line.peek(2).to_lowercase());
-        }
+    let is_http = sections.is_http();
+    if is_http {
+        record_stats_paths(sections, known);
     }
 
     for (range, binding) in &ports {
@@ -100,6 +103,26 @@ pub(super) fn convert<'a>(
         draft.balancers.push(balancer);
     }
     Ok(())
+}
+
+/// Fails at the first rule that only HAProxy can follow.
+fn reject_haproxy_rules(sections: Sections<'_, '_>) -> Result<()> {
+    let is_http = sections.is_http();
+    if let Some(rule) = sections.statements().find(|line| effects::needs_haproxy(line, is_http)) {
+        let what = if rule.is("option") { quote(rule.peek(1)) } else { "this rule".into() };
+        return Err(out_of_scope(rule, what));
+    }
+    Ok(())
+}
+
+/// Records the paths of the statistics page, because scripts that fetch it will fail.
+fn record_stats_paths(sections: Sections<'_, '_>, known: &mut Ports) {
+    for line in sections.statements() {
+        // The path `/` would match nearly any script.
+        if line.is("stats uri") && line.peek(2).len() > 1 {
+            known.closed_paths.insert(line.peek(2).to_lowercase());
+        }
+    }
 }
 
 /// The section with the frontend's servers, which may be the frontend itself.
@@ -181,30 +204,8 @@ fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRang
         import_bind_options(bind)?;
 
         for text in bind.word(index)?.split(',') {
-            let (host, range) = split_address(text);
-            let address = match host {
-                "" | "*" if text.starts_with("ipv6@") => Some(Ipv6Addr::UNSPECIFIED.into()),
-                "" | "*" | "0" => Some(Ipv4Addr::UNSPECIFIED.into()),
-                _ => host.parse().ok().or_else(|| draft.environment.resolve(host)),
-            };
-            let (first, last) = range.split_once('-').unwrap_or((range, range));
-            let (Some(address), Ok(first), Ok(last)) =
-                (address, first.parse::<u16>(), last.parse())
-            else {
-                return Err(out_of_scope(bind, format!("the address {}", quote(text))));
-            };
-            if first > last {
-                let range = quote(range);
-                return Err(
-                    bind.error(format!("invalid port range {range}; put the lower port first"))
-                );
-            }
-
-            let ranges = if (first..=last).len() <= MAX_PORTS {
-                (first..=last).map(|port| PortRange { first: port, last: port }).collect()
-            } else {
-                vec![PortRange { first, last }]
-            };
+            let BindAddress { address, range } = BindAddress::parse(bind, text, draft)?;
+            let ranges = range.split_if_small();
 
             let is_v6only = bind.option(2, "v6only").is_some() && address == Ipv6Addr::UNSPECIFIED;
             draft.reserve(bind, ranges.len())?;
@@ -216,6 +217,33 @@ fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRang
         }
     }
     Ok(ports)
+}
+
+/// One `ADDRESS:PORT[-PORT]` of a `bind` line.
+struct BindAddress {
+    address: IpAddr,
+    range: PortRange,
+}
+
+impl BindAddress {
+    fn parse(bind: &Statement, text: &str, draft: &Draft<'_>) -> Result<Self> {
+        let (host, range) = split_address(text);
+        let address = match host {
+            "" | "*" if text.starts_with("ipv6@") => Some(Ipv6Addr::UNSPECIFIED.into()),
+            "" | "*" | "0" => Some(Ipv4Addr::UNSPECIFIED.into()),
+            _ => host.parse().ok().or_else(|| draft.environment.resolve(host)),
+        };
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let (Some(address), Ok(first), Ok(last)) = (address, first.parse::<u16>(), last.parse())
+        else {
+            return Err(out_of_scope(bind, format!("the address {}", quote(text))));
+        };
+        if first > last {
+            let range = quote(range);
+            return Err(bind.error(format!("invalid port range {range}; put the lower port first")));
+        }
+        Ok(Self { address, range: PortRange { first, last } })
+    }
 }
 
 /// Refuses the options of a `bind` line that need HAProxy, reports `maxconn`, and ignores tuning.

@@ -39,6 +39,10 @@ impl<'a> Scopes<'a> {
         let time = seconds(self.setting(keywords), keywords)?;
         Ok(time.filter(|time| !time.is_zero()))
     }
+
+    fn retries(self) -> Result<Option<u16>> {
+        self.setting("retry|nb_get_retry").value("retry|nb_get_retry")
+    }
 }
 
 /// Converts the most telling checker of a `real_server` to a `healthCheck`; `None` if it has none.
@@ -49,15 +53,7 @@ pub(super) fn convert(
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Option<Map>> {
-    let mut blocks = KINDS.iter().flat_map(|kind| server.all(kind));
-    let Some(block) = blocks.next() else { return Ok(None) };
-    for other in blocks {
-        other.skip(
-            Level::Different,
-            format!("a backend has one check, so only its {} runs", block.peek(0)),
-        );
-    }
-
+    let Some(block) = choose_checker(server) else { return Ok(None) };
     let scopes = Scopes { checker: block, server, service };
     let period = scopes.time("delay_loop")?.unwrap_or(Duration::from_secs(60));
     let mut timeout = scopes.time("connect_timeout")?.unwrap_or(Duration::from_secs(5));
@@ -74,21 +70,12 @@ pub(super) fn convert(
     } else {
         network_check(scopes, address)?
     };
-    if target.value::<IpAddr>("connect_ip")?.is_some_and(|checked| checked != address.ip()) {
-        block.report_breaking(
-            "`connect_ip` is not supported, so the backend's own address is checked",
-        );
-    }
+    report_other_address(block, target, address)?;
 
-    let retries = scopes
-        .setting("retry|nb_get_retry")
-        .value::<u16>("retry|nb_get_retry")?
-        .unwrap_or(default_retries);
+    let retries = scopes.retries()?.unwrap_or(default_retries);
     let default_delay = Duration::from_secs(if block.is("SSL_GET|HTTP_GET") { 3 } else { 1 });
     let retry_delay = scopes.time("delay_before_retry")?.unwrap_or(default_delay);
-    // The server's line is `real_server ADDRESS PORT`. A check needs a port only if that is not the backend's.
-    let port = target.value("connect_port")?.or(server.peek(2).parse().ok());
-    let own_port = port.filter(|port: &u16| *port != 0 && *port != address.port());
+    let own_port = own_port(target, server, address)?;
 
     let check = check
         .number("port", own_port)
@@ -99,6 +86,36 @@ pub(super) fn convert(
         .number("fall", Some(u32::from(retries) + 1))
         .number("rise", Some(1));
     Ok(Some(check))
+}
+
+/// The most telling checker of a `real_server`. The others are reported as omitted.
+fn choose_checker(server: &Statement) -> Option<&Statement> {
+    let mut blocks = KINDS.iter().flat_map(|kind| server.all(kind));
+    let block = blocks.next()?;
+    for other in blocks {
+        other.skip(
+            Level::Different,
+            format!("a backend has one check, so only its {} runs", block.peek(0)),
+        );
+    }
+    Some(block)
+}
+
+/// Reports a `connect_ip` in `target` that is not the backend's address.
+fn report_other_address(block: &Statement, target: &Statement, address: SocketAddr) -> Result<()> {
+    if target.value::<IpAddr>("connect_ip")?.is_some_and(|checked| checked != address.ip()) {
+        block.report_breaking(
+            "`connect_ip` is not supported, so the backend's own address is checked",
+        );
+    }
+    Ok(())
+}
+
+/// The port to check; `None` if that is the backend's.
+fn own_port(target: &Statement, server: &Statement, address: SocketAddr) -> Result<Option<u16>> {
+    // The server's line is `real_server ADDRESS PORT`.
+    let port: Option<u16> = target.value("connect_port")?.or(server.peek(2).parse().ok());
+    Ok(port.filter(|port| *port != 0 && *port != address.port()))
 }
 
 /// The type of any check but `MISC_CHECK`, and what it sends and expects.

@@ -134,15 +134,10 @@ impl<'a> Script<'a> {
         context: Context<'_>,
         draft: &mut Draft<'_>,
     ) -> String {
-        let statement = self.statement;
         draft.has_commands = true;
-        if self.acts_on("keepalived", &["stop", "restart", "kill", "killall", "pkill"]) {
-            statement.report_breaking("it stops keepalived to move the VIP; let a tracked command without a weight fail instead");
-        } else if self.is_unreadable {
-            statement.differs("the script could not be read; it must not depend on the programs that kube-vip replaces");
-        }
+        self.report_risks();
 
-        let line = wrap_in_shell(statement.peek(1));
+        let line = wrap_in_shell(self.statement.peek(1));
         // The script's own account comes first, then `script_user`, and then the default user if that exists.
         let default_account = match draft.environment.group_of(DEFAULT_USER) {
             Some(_) => vec![DEFAULT_USER.to_owned()],
@@ -153,11 +148,26 @@ impl<'a> Script<'a> {
             None => &default_account[..],
         };
         let account = if account.is_empty() { global_account } else { account };
+        self.wrap_in_setpriv(line, account, draft)
+    }
+
+    /// Reports a script that stops keepalived, or that could not be searched for that.
+    fn report_risks(&self) {
+        let statement = self.statement;
+        if self.acts_on("keepalived", &["stop", "restart", "kill", "killall", "pkill"]) {
+            statement.report_breaking("it stops keepalived to move the VIP; let a tracked command without a weight fail instead");
+        } else if self.is_unreadable {
+            statement.differs("the script could not be read; it must not depend on the programs that kube-vip replaces");
+        }
+    }
+
+    /// Makes a command line run as the user and optional group in `account`, unless that is empty or root.
+    fn wrap_in_setpriv(&self, line: String, account: &[String], draft: &Draft<'_>) -> String {
         let Some(user) = account.first().filter(|user| *user != "root") else { return line };
 
         let primary_group = draft.environment.group_of(user).map(|id| id.to_string());
         if primary_group.is_none() {
-            statement.differs(format!(
+            self.statement.differs(format!(
                 "it runs as the user {}, which must exist first",
                 crate::text::quote(user)
             ));

@@ -89,24 +89,12 @@ pub(super) fn convert(
     let is_strict = switch(instance, "strict_mode").unwrap_or(globals.is_strict);
     let interval = interval(instance, is_version_2)?;
     let multicast_group = instance.value("mcast_dst_ip")?.or(globals.multicast_group(is_ipv4));
-    // The first instance with unicast peers names the hosts.
-    if let Some(source) = source
-        && !peers.is_empty()
-        && !is_link_local(source)
-    {
-        draft.hosts.get_or_insert((source, peers.clone()));
-    }
+    record_hosts(source, &peers, draft);
 
     let (preempt, delay) = preemption(instance, is_strict)?;
-    // The first instance's interface becomes that of the file.
-    let primary_interface = draft.interface.get_or_insert_with(|| interface.clone());
-    let is_primary = *primary_interface == interface;
+    let is_primary = adopt_interface(&interface, draft) == interface;
     let omits_pseudo_header =
         switch(instance, "v3_checksum_as_v2").unwrap_or(globals.omits_pseudo_header);
-    let mut vip_interfaces = Map::of(instance);
-    for (vip, name) in &devices {
-        vip_interfaces = vip_interfaces.text(&vip.to_string(), Some(name));
-    }
 
     let group = Map::of(instance)
         .text("name", Some(instance.word(1)?))
@@ -119,13 +107,37 @@ pub(super) fn convert(
         .duration("preemptDelay", delay)
         .text("interface", (!is_primary).then_some(&interface))
         .flag("trackInterface", instance.child("dont_track_primary").map(|_| false))
-        .nested("vipInterfaces", (!devices.is_empty()).then_some(vip_interfaces))
+        .nested("vipInterfaces", vip_interfaces(instance, &devices))
         .text("multicastGroup", multicast_group)
         .text("source", source)
         .texts("peers", &peers)
         .texts("vip", &vips)
         .texts("unadvertised", &unadvertised);
     Ok(Some(group))
+}
+
+/// Takes the hosts from the first instance with unicast peers.
+fn record_hosts(source: Option<IpAddr>, peers: &[IpAddr], draft: &mut Draft<'_>) {
+    if let Some(source) = source
+        && !peers.is_empty()
+        && !is_link_local(source)
+    {
+        draft.hosts.get_or_insert((source, peers.to_vec()));
+    }
+}
+
+/// Makes `interface` that of the file, unless an earlier instance has set one. Returns the file's interface.
+fn adopt_interface<'d>(interface: &str, draft: &'d mut Draft<'_>) -> &'d str {
+    draft.interface.get_or_insert_with(|| interface.to_owned()).as_str()
+}
+
+/// The value of `vipInterfaces`, for the VIPs that are not on the instance's interface; `None` if there are none.
+fn vip_interfaces(instance: &Statement, devices: &[(IpAddr, &str)]) -> Option<Map> {
+    let mut map = Map::of(instance);
+    for (vip, name) in devices {
+        map = map.text(&vip.to_string(), Some(name));
+    }
+    (!devices.is_empty()).then_some(map)
 }
 
 fn source(instance: &Statement) -> Result<Option<IpAddr>> {

@@ -244,11 +244,7 @@ impl Trackers<'_> {
         self.has_haproxy |= script.names_haproxy();
 
         if script.needs_haproxy(self.context.haproxy) {
-            let line = statement.peek(1);
-            let checks_only_haproxy = line.ends_with(" haproxy") && !line.contains(['&', ';', '|']);
-            let level = if checks_only_haproxy { Level::NoEffect } else { Level::Different };
-            definition
-                .skip(level, "omitted, because it checks HAProxy; if it checks more, `track` that");
+            skip_haproxy_check(definition, statement.peek(1));
             return Ok(None);
         }
         if script.looks_for_listener(self.context.haproxy) {
@@ -265,15 +261,7 @@ impl Trackers<'_> {
             None => Map::of(statement)
                 .text("command", Some(script.command(account, self.context, draft))),
         };
-        let map = map
-            .duration("period", seconds(definition, "interval")?.or(Some(Duration::from_secs(1))))
-            .duration(
-                "timeout",
-                seconds(definition, "timeout")?.filter(|timeout| !timeout.is_zero()),
-            )
-            .number("fall", definition.value::<u32>("fall")?.or(Some(1)))
-            .number("rise", definition.value::<u32>("rise")?.or(Some(1)));
-        Ok(Some(map))
+        add_timing(map, definition).map(Some)
     }
 
     /// Converts a `vrrp_track_process` to a tracker; `None` if it tracks an HAProxy that kube-vip replaces.
@@ -299,6 +287,23 @@ impl Trackers<'_> {
         let map = Map::of(statement).text("process", Some(statement.words[1..].join(" ")));
         Ok(Some(map.number("count", definition.value::<u32>("quorum")?).number("fall", fall)))
     }
+}
+
+/// Omits a `vrrp_script` that checks HAProxy. That has no effect if its command `line` does nothing else.
+fn skip_haproxy_check(definition: &Statement, line: &str) {
+    let checks_only_haproxy = line.ends_with(" haproxy") && !line.contains(['&', ';', '|']);
+    let level = if checks_only_haproxy { Level::NoEffect } else { Level::Different };
+    definition.skip(level, "omitted, because it checks HAProxy; if it checks more, `track` that");
+}
+
+/// Adds the period, timeout and thresholds of a `vrrp_script`, with keepalived's defaults.
+fn add_timing(map: Map, definition: &Statement) -> Result<Map> {
+    let map = map
+        .duration("period", seconds(definition, "interval")?.or(Some(Duration::from_secs(1))))
+        .duration("timeout", seconds(definition, "timeout")?.filter(|timeout| !timeout.is_zero()))
+        .number("fall", definition.value::<u32>("fall")?.or(Some(1)))
+        .number("rise", definition.value::<u32>("rise")?.or(Some(1)));
+    Ok(map)
 }
 
 /// Recognises Bash's `</dev/tcp/ADDRESS/PORT`.

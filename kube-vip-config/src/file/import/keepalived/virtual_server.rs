@@ -25,16 +25,7 @@ pub(super) fn convert<'a>(
         return Ok(());
     }
 
-    let protocol =
-        block.value::<String>("protocol")?.map_or("tcp".to_owned(), |name| name.to_lowercase());
-    let affinity = persistence_timeout(block)?;
-    let scheduler = block.value("lb_algo|lvs_sched")?.unwrap_or("wlc".to_owned());
-    // Source and Maglev hashing keep a client on one server, unless they hash its port too.
-    let hashes_clients =
-        block.child("sh-port|mh-port").is_none() && ["sh", "mh"].contains(&&*scheduler);
-    // Direct routing and tunnels cannot change the port.
-    let keeps_port =
-        block.value::<String>("lb_kind|lvs_method")?.is_some_and(|method| method != "NAT");
+    let settings = Settings::read(block)?;
     block.differs("a backend without kube-vip is reached at its own address, and sees this host as its client");
 
     let server_count = block.all("real_server").count();
@@ -46,13 +37,13 @@ pub(super) fn convert<'a>(
 
         let mut servers = Vec::new();
         for statement in block.all("real_server").chain(block.child("sorry_server")) {
-            servers.push(server(statement, block, port, keeps_port, context, draft)?);
+            servers.push(server(statement, block, port, settings.keeps_port, context, draft)?);
         }
 
-        let counts_connections = apply_scheduler(block, &scheduler, &mut servers);
+        let counts_connections = apply_scheduler(block, &settings.scheduler, &mut servers);
         // The proxy cannot listen where a local server does, and the other hosts may have one too.
         let needs_proxy = counts_connections
-            && protocol == "tcp"
+            && settings.protocol == "tcp"
             && !servers.iter().any(|server| may_listen_locally(server, port, draft));
         if needs_proxy {
             block.differs("uses the TCP proxy, to choose by open connections");
@@ -60,19 +51,52 @@ pub(super) fn convert<'a>(
             block.differs("connections are spread by weight, and not counted");
         }
 
-        let map = Map::of(block)
-            .text("name", vips.first().map(|vip| format!("{protocol}-{vip}-{port}")))
-            .text("type", Some(&protocol))
-            .number("port", Some(port))
-            .text("algorithm", needs_proxy.then_some("leastconn"))
-            .text("sessionAffinity", (affinity.is_some() || hashes_clients).then_some("ClientIP"))
-            .duration(
-                "sessionAffinityTimeout",
-                affinity.map(|timeout| timeout.min(Duration::from_hours(24))),
-            );
+        let map = settings.map(block, port, &vips, needs_proxy.then_some("leastconn"));
         draft.balancers.push(Balancer { map, vips, servers, needs_proxy, ..Balancer::default() });
     }
     Ok(())
+}
+
+/// What all ports of a `virtual_server` share.
+struct Settings {
+    protocol: String,
+    /// The value of `persistence_timeout`.
+    affinity: Option<Duration>,
+    scheduler: String,
+    /// The scheduler itself keeps a client on one server.
+    hashes_clients: bool,
+    /// Servers are reached at the port that the client has used.
+    keeps_port: bool,
+}
+
+impl Settings {
+    fn read(block: &Statement) -> Result<Self> {
+        let protocol =
+            block.value::<String>("protocol")?.map_or("tcp".to_owned(), |name| name.to_lowercase());
+        let affinity = persistence_timeout(block)?;
+        let scheduler = block.value("lb_algo|lvs_sched")?.unwrap_or("wlc".to_owned());
+        // Source and Maglev hashing keep a client on one server, unless they hash its port too.
+        let hashes_clients =
+            block.child("sh-port|mh-port").is_none() && ["sh", "mh"].contains(&&*scheduler);
+        // Direct routing and tunnels cannot change the port.
+        let keeps_port =
+            block.value::<String>("lb_kind|lvs_method")?.is_some_and(|method| method != "NAT");
+        Ok(Self { protocol, affinity, scheduler, hashes_clients, keeps_port })
+    }
+
+    /// The keys of one port's load balancer, other than its addresses and servers.
+    fn map(&self, block: &Statement, port: u16, vips: &[IpAddr], algorithm: Option<&str>) -> Map {
+        let protocol = &self.protocol;
+        let has_affinity = self.affinity.is_some() || self.hashes_clients;
+        let affinity_timeout = self.affinity.map(|timeout| timeout.min(Duration::from_hours(24)));
+        Map::of(block)
+            .text("name", vips.first().map(|vip| format!("{protocol}-{vip}-{port}")))
+            .text("type", Some(protocol))
+            .number("port", Some(port))
+            .text("algorithm", algorithm)
+            .text("sessionAffinity", has_affinity.then_some("ClientIP"))
+            .duration("sessionAffinityTimeout", affinity_timeout)
+    }
 }
 
 fn persistence_timeout(block: &Statement) -> Result<Option<Duration>> {
@@ -120,19 +144,8 @@ fn ports(
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<BTreeMap<u16, Vec<IpAddr>>> {
-    // Each frontend is a statement, and the index of its address, which the port follows.
-    let frontends = match block.argument::<String>(1, "group")? {
-        Some(name) => {
-            let group = definition(context.file, "virtual_server_group", &name);
-            let group = group
-                .ok_or_else(|| block.error("there is no virtual_server_group of this name"))?;
-            group.children.iter().map(|entry| (entry, 0)).collect()
-        }
-        None => vec![(block, 1)],
-    };
-
     let mut ports: BTreeMap<u16, Vec<IpAddr>> = BTreeMap::new();
-    for (entry, address_index) in frontends {
+    for Frontend { entry, address_index } in frontends(block, context.file)? {
         let port_index = address_index + 1;
         if entry.peek(address_index) == "fwmark" || matches!(entry.peek(port_index), "" | "0") {
             entry.skip(
@@ -158,6 +171,23 @@ fn ports(
         }
     }
     Ok(ports)
+}
+
+/// A statement that names an address and a port.
+struct Frontend<'a> {
+    entry: &'a Statement,
+    /// The index of the word with the address, which the port follows.
+    address_index: usize,
+}
+
+/// The entries of the group that a `virtual_server` names, or else its own line.
+fn frontends<'a>(block: &'a Statement, file: &'a [Statement]) -> Result<Vec<Frontend<'a>>> {
+    let Some(name) = block.argument::<String>(1, "group")? else {
+        return Ok(vec![Frontend { entry: block, address_index: 1 }]);
+    };
+    let group = definition(file, "virtual_server_group", &name)
+        .ok_or_else(|| block.error("there is no virtual_server_group of this name"))?;
+    Ok(group.children.iter().map(|entry| Frontend { entry, address_index: 0 }).collect())
 }
 
 /// Converts `real_server ADDRESS [PORT]` or `sorry_server`. With `keeps_port`, it is reached at `front_port` in any case.

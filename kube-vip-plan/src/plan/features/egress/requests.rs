@@ -27,13 +27,9 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
     }
 
     let settings = inputs.settings;
-    // The oldest Services come first, so that the limits refuse new ones.
-    let mut requests = requested.to_vec();
-    requests.sort_by_key(|(_, service)| &service.created);
-
     let mut services = BTreeMap::new();
     let mut namespace_counts = BTreeMap::<_, usize>::new();
-    for (name, service) in requests {
+    for (name, service) in oldest_first(requested) {
         let is_strict = service.annotations.is_on("egress-strict");
         let Some(served) = config.services.get(name) else { continue };
         if served.vips.is_empty() && !is_strict {
@@ -41,10 +37,7 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
         }
 
         let mut served = config::Service::clone(served);
-        // The discard port is a placeholder in a Service that exists only for egress, so sharing it is no conflict.
-        if service.ports.iter().all(|port| port.port == DISCARD_PORT) {
-            served.troubles.retain(|condition| condition.reason != "PortTaken");
-        }
+        allow_shared_discard_port(service, &mut served);
 
         let count = namespace_counts.entry(&name.namespace).or_default();
         if *count >= MAX_PER_NAMESPACE || services.len() >= MAX_SERVICES {
@@ -69,6 +62,20 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
     let control_planes = inputs.control_planes.to_vec();
     config.egress =
         Arc::new(Egress { services, settings: settings.egress.clone(), control_planes });
+}
+
+/// Sorts Services by creation time, so that the limits refuse new ones.
+fn oldest_first<'a>(requested: &[(&'a Name, &'a Service)]) -> Vec<(&'a Name, &'a Service)> {
+    let mut requests = requested.to_vec();
+    requests.sort_by_key(|(_, service)| &service.created);
+    requests
+}
+
+/// Withdraws the port conflict of a Service that exists only for egress, in which the discard port is a placeholder.
+fn allow_shared_discard_port(service: &Service, served: &mut config::Service) {
+    if service.ports.iter().all(|port| port.port == DISCARD_PORT) {
+        served.troubles.retain(|condition| condition.reason != "PortTaken");
+    }
 }
 
 fn limit_exceeded() -> ServiceCondition {
