@@ -95,6 +95,18 @@ struct Sums {
     withheld: u64,
 }
 
+impl Sums {
+    /// Adds the increase of each counter from `old` to `new`.
+    fn add(&mut self, old: Handshakes, new: Handshakes) {
+        self.opened += delta(old.opened, new.opened);
+        self.answered += delta(old.answered, new.answered);
+        self.completed += delta(old.completed, new.completed);
+        self.refused += delta(old.refused, new.refused);
+        self.retried += delta(old.retried, new.retried);
+        self.withheld += delta(old.withheld, new.withheld);
+    }
+}
+
 #[derive(Default)]
 struct History {
     /// The newest first.
@@ -130,11 +142,14 @@ impl UdpSilence {
     }
 }
 
+/// Each backend and its counters, by backend id.
+type Readings = BTreeMap<u32, (TransportAddr, Handshakes)>;
+
 /// The handshakes since the agent started.
 #[derive(Default)]
 pub(super) struct Counts {
     /// The last reading by backend id; `None` before the first, which belongs to an earlier agent.
-    readings: Option<BTreeMap<u32, (TransportAddr, Handshakes)>>,
+    readings: Option<Readings>,
     backends: BTreeMap<TransportAddr, History>,
 }
 
@@ -161,17 +176,8 @@ impl Counts {
                 _ => resolve(id),
             };
             let Some(backend) = backend else { continue };
-            if known.is_some_and(|(former, old)| *former != backend || was_reset(old, &new)) {
-                // The id was reused, perhaps only after this reading. The next one starts a new history.
-                continue;
-            }
+            let Some(old) = baseline(last.as_ref(), id, backend, new) else { continue };
 
-            let old = match known {
-                Some((_, old)) => *old,
-                // The counts of the first reading are an earlier agent's, so they add nothing.
-                None if last.is_none() => new,
-                None => Handshakes::default(),
-            };
             let (_, _, protocol) = backend;
             let mut history = histories.remove(&backend).unwrap_or_default();
             history.add(old, new, protocol == Protocol::Udp, now);
@@ -227,6 +233,24 @@ impl Counts {
     }
 }
 
+/// The counts from which those of `id` have grown to `new`; `None` if the id was reused since the `last` reading.
+fn baseline(
+    last: Option<&Readings>,
+    id: u32,
+    backend: TransportAddr,
+    new: Handshakes,
+) -> Option<Handshakes> {
+    // The counts of the first reading are an earlier agent's, so they add nothing.
+    let Some(last) = last else { return Some(new) };
+
+    match last.get(&id) {
+        // The id was reused, perhaps only after this reading. The next one starts a new history.
+        Some((former, old)) if *former != backend || was_reset(old, &new) => None,
+        Some((_, old)) => Some(*old),
+        None => Some(Handshakes::default()),
+    }
+}
+
 /// A new Pod may get both the address and the id of a removed one.
 fn was_reset(old: &Handshakes, new: &Handshakes) -> bool {
     new.opened.wrapping_sub(old.opened).cast_signed() < 0
@@ -245,25 +269,36 @@ impl History {
         let retried = due.retried - overdue.retried;
 
         self.sums.copy_within(..TIMEOUT_INTERVALS, 1);
-        let [sums, .., due] = &mut self.sums;
-        sums.opened += delta(old.opened, new.opened);
-        sums.answered += delta(old.answered, new.answered);
-        sums.completed += delta(old.completed, new.completed);
-        sums.refused += delta(old.refused, new.refused);
-        sums.retried += delta(old.retried, new.retried);
-        sums.withheld += delta(old.withheld, new.withheld);
+        let [sums, ..] = &mut self.sums;
+        sums.add(old, new);
 
         let before = self.totals;
-        let totals = &mut self.totals;
-        totals.refused = sums.refused;
-        totals.withheld = sums.withheld;
+        self.totals.refused = sums.refused;
+        self.totals.withheld = sums.withheld;
 
         if is_udp {
             // Many protocols have no reply, or no second request.
-            totals.accepted = sums.answered;
+            self.totals.accepted = sums.answered;
             self.silence.add(delta(old.opened, new.opened), delta(old.answered, new.answered), now);
             return;
         }
+
+        self.update_tcp_totals();
+        self.record_failures(before, retried, now);
+        if let Some(streak) = &mut self.streak {
+            streak.repeated += delta(old.retried, new.retried);
+        }
+        if self.totals.accepted > before.accepted {
+            self.accepted = self.accepted.max(Some(now));
+        }
+
+        self.forget_outdated(now);
+    }
+
+    /// Counts the completed handshakes, and those that have gone without an answer or a completion for the timeout.
+    fn update_tcp_totals(&mut self) {
+        let [sums, .., due] = &mut self.sums;
+        let totals = &mut self.totals;
 
         // An outcome may come late, or for an attempt that was not counted. It must not hide a later failure.
         sums.opened = sums.opened.max(sums.answered + sums.refused + totals.unanswered);
@@ -271,10 +306,13 @@ impl History {
         let unanswered = due.opened.saturating_sub(sums.answered + sums.refused);
         totals.unanswered = totals.unanswered.max(unanswered);
         totals.incomplete = totals.incomplete.max(due.answered.saturating_sub(sums.completed));
+    }
 
-        let newly_unanswered = totals.unanswered - before.unanswered;
-        let newly_incomplete = totals.incomplete - before.incomplete;
-        let newly_refused = totals.refused - before.refused;
+    /// Adds the failures since the totals were `before` to the streak, along with the `retried` SYNs of their interval.
+    fn record_failures(&mut self, before: HandshakeStatus, retried: u64, now: Instant) {
+        let newly_unanswered = self.totals.unanswered - before.unanswered;
+        let newly_incomplete = self.totals.incomplete - before.incomplete;
+        let newly_refused = self.totals.refused - before.refused;
         if newly_refused + newly_unanswered + newly_incomplete > 0 {
             self.failed = Some(now);
             let streak = self.streak.get_or_insert(Streak::new(now));
@@ -284,17 +322,15 @@ impl History {
             streak.incomplete += newly_incomplete;
             streak.last = now;
         }
+    }
 
-        if let Some(streak) = &mut self.streak {
-            streak.repeated += delta(old.retried, new.retried);
-        }
-        if totals.accepted > before.accepted {
-            self.accepted = self.accepted.max(Some(now));
-        }
-
+    /// Forgets the outcomes that are older than [`MEMORY`], and ends the streak if a handshake was completed lately.
+    fn forget_outdated(&mut self, now: Instant) {
         for time in [&mut self.accepted, &mut self.failed] {
             time.take_if(|time| *time + MEMORY <= now);
         }
+
+        let [sums, .., due] = &self.sums;
         let has_completed_lately = sums.completed > due.completed;
         self.streak.take_if(|streak| has_completed_lately || streak.last + MEMORY <= now);
     }

@@ -69,16 +69,20 @@ pub(super) async fn probe(
         Port::Udp(_) => udp(backend.address, is_suspect).await,
     };
 
-    let Err(error) = result else { return Ok(()) };
+    result.or_else(|error| blame_backend(&error, backend.address.ip()))
+}
+
+/// Turns a probe's error into the fault of the backend at `address`; `Ok` if the backend is not to blame.
+fn blame_backend(error: &io::Error, address: IpAddr) -> Result<(), Fault> {
     match error.raw_os_error() {
         Some(libc::ECONNREFUSED) => Err(Fault::Refused),
         // The errors of a missing, unreachable, blackhole and prohibit route.
         Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL | libc::EACCES)
-            if !forwarding::has_route(backend.address.ip()) =>
+            if !forwarding::has_route(address) =>
         {
             Err(Fault::NoRoute)
         }
-        _ if is_unreachable_error(&error) => Err(Fault::Silent),
+        _ if is_unreachable_error(error) => Err(Fault::Silent),
         // A shortage on this host says nothing about the backend.
         _ => Ok(()),
     }

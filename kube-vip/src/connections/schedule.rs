@@ -144,6 +144,36 @@ impl Entry {
         }
     }
 
+    /// Schedules the probes of the listener and of the path whose results are too old for `reason`.
+    fn refresh_probes(&mut self, port: Port, route: Route, reason: Reason, now: Instant) {
+        // A probe runs if its result is missing or older than this, and never for `None`.
+        let (max_listener_age, max_path_age) = match reason {
+            // A datagram needs no reply, and an empty one would only disturb the server.
+            Reason::Counts(Sign::Ignores) if port.is_udp() => {
+                (None, Some(self.path.backoff(TRACE_INTERVAL)))
+            }
+            Reason::Counts(Sign::Withheld) => (Some(URGENT_INTERVAL), None),
+            Reason::Counts(_) if self.has_answered => {
+                // A firewall may be half loaded, so a long run of equal results must not delay the next trace.
+                self.path.changed = now;
+                (Some(Duration::ZERO), Some(LISTENER_INTERVAL))
+            }
+            Reason::Counts(_) => (Some(LISTENER_INTERVAL), Some(self.path.backoff(TRACE_INTERVAL))),
+            Reason::Alarm { traces } => (Some(Duration::MAX), traces.then_some(Duration::MAX)),
+            Reason::Forwarding => (Some(Duration::MAX), Some(MAX_INTERVAL)),
+            Reason::Request(since) => (Some(now - since), Some(now - since)),
+        };
+
+        if let Some(max_age) = max_listener_age
+            && route != Route::Proxy
+        {
+            self.listener.refresh(max_age, now);
+        }
+        if let Some(max_age) = max_path_age {
+            self.path.refresh(max_age, now);
+        }
+    }
+
     /// Extends the entry's life, and notes what `reason` says about the backend's clients.
     fn record_reason(&mut self, reason: Reason, now: Instant) {
         let is_suspect = matches!(reason, Reason::Counts(_));
@@ -288,33 +318,7 @@ impl Schedule {
         let entry =
             self.0.entry((port, backend.address)).or_insert_with(|| Entry::new(backend, now));
 
-        // A probe runs if its result is missing or older than this, and never for `None`.
-        let (max_listener_age, max_path_age) = match reason {
-            // A datagram needs no reply, and an empty one would only disturb the server.
-            Reason::Counts(Sign::Ignores) if port.is_udp() => {
-                (None, Some(entry.path.backoff(TRACE_INTERVAL)))
-            }
-            Reason::Counts(Sign::Withheld) => (Some(URGENT_INTERVAL), None),
-            Reason::Counts(_) if entry.has_answered => {
-                // A firewall may be half loaded, so a long run of equal results must not delay the next trace.
-                entry.path.changed = now;
-                (Some(Duration::ZERO), Some(LISTENER_INTERVAL))
-            }
-            Reason::Counts(_) => {
-                (Some(LISTENER_INTERVAL), Some(entry.path.backoff(TRACE_INTERVAL)))
-            }
-            Reason::Alarm { traces } => (Some(Duration::MAX), traces.then_some(Duration::MAX)),
-            Reason::Forwarding => (Some(Duration::MAX), Some(MAX_INTERVAL)),
-            Reason::Request(since) => (Some(now - since), Some(now - since)),
-        };
-        if let Some(max_age) = max_listener_age
-            && backend.route != Route::Proxy
-        {
-            entry.listener.refresh(max_age, now);
-        }
-        if let Some(max_age) = max_path_age {
-            entry.path.refresh(max_age, now);
-        }
+        entry.refresh_probes(port, backend.route, reason, now);
         entry.record_reason(reason, now);
 
         match reason {

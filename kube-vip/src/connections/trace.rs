@@ -127,15 +127,6 @@ fn add_rules<'a>(
     number: u32,
     backends: impl Iterator<Item = &'a IpAddr>,
 ) {
-    fn match_segment<'r>(protocol: &'r [u8], offset: u32, number: &'r [u8]) -> [Expression<'r>; 4] {
-        [
-            Load(Meta::Transport, One),
-            Compare(One, Comparison::Equal, protocol),
-            Segment { offset, length: 4, to: One },
-            Compare(One, Comparison::Equal, number),
-        ]
-    }
-
     const SEQUENCE_OFFSET: u32 = 4;
     const ACKNOWLEDGEMENT_OFFSET: u32 = 8;
     const UDP_PAYLOAD_OFFSET: u32 = 8;
@@ -145,24 +136,11 @@ fn add_rules<'a>(
     let reply = match_segment(&[TCP], ACKNOWLEDGEMENT_OFFSET, &next);
     let datagram = match_segment(&[UDP], UDP_PAYLOAD_OFFSET, &number);
 
-    // A killed agent may have left the table.
-    batch.add_table(table, false);
-    batch.delete_table(table);
-    batch.add_table(table, false);
-    for (chain, hook) in ENTRIES.into_iter().chain(EXITS) {
-        batch.add_chain(table, chain, Some(hook));
-    }
+    recreate_table(batch, table);
 
     let [(input, _), (postrouting, _)] = EXITS;
-    for backend in backends.copied().map(frames::octets) {
-        let destination_offset = if table.family == Family::Ipv4 { 16 } else { 24 };
-        let destination = Expression::Packet {
-            offset: destination_offset,
-            length: backend.len() as u32,
-            to: One,
-        };
-        let accept = [destination, Compare(One, Comparison::Equal, &backend), Do(Verdict::Accept)];
-        add_rule(batch, table, postrouting, &syn, &accept);
+    for backend in backends {
+        accept_to_backend(batch, table, postrouting, &syn, *backend);
     }
 
     add_rule(batch, table, input, &datagram, &[Do(Verdict::Drop)]);
@@ -172,6 +150,44 @@ fn add_rules<'a>(
             add_rule(batch, table, chain, &packet, &[Put(One, &[1]), SetTrace(One)]);
         }
     }
+}
+
+/// Matches the packets of `protocol` that have `number` at `offset` from the start of their transport header.
+fn match_segment<'r>(protocol: &'r [u8], offset: u32, number: &'r [u8]) -> [Expression<'r>; 4] {
+    [
+        Load(Meta::Transport, One),
+        Compare(One, Comparison::Equal, protocol),
+        Segment { offset, length: 4, to: One },
+        Compare(One, Comparison::Equal, number),
+    ]
+}
+
+/// Creates `table` afresh, with its chains but without rules.
+fn recreate_table(batch: &mut Batch, table: Table<'_>) {
+    // A killed agent may have left the table.
+    batch.add_table(table, false);
+    batch.delete_table(table);
+    batch.add_table(table, false);
+    for (chain, hook) in ENTRIES.into_iter().chain(EXITS) {
+        batch.add_chain(table, chain, Some(hook));
+    }
+}
+
+/// Adds a rule that accepts what matches `packet` and is addressed to `backend`.
+fn accept_to_backend(
+    batch: &mut Batch,
+    table: Table<'_>,
+    chain: &str,
+    packet: &[Expression<'_>],
+    backend: IpAddr,
+) {
+    let address = frames::octets(backend);
+    let destination_offset = if table.family == Family::Ipv4 { 16 } else { 24 };
+    let destination =
+        Expression::Packet { offset: destination_offset, length: address.len() as u32, to: One };
+
+    let accept = [destination, Compare(One, Comparison::Equal, &address), Do(Verdict::Accept)];
+    add_rule(batch, table, chain, packet, &accept);
 }
 
 fn add_rule(

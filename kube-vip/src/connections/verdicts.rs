@@ -6,10 +6,13 @@ use std::sync::Arc;
 
 use super::judgement::{Effect, Judgement, compare, keep_sessions};
 use super::report::{Report, Target};
-use super::{Fault, Frontends, Inputs, Port, Route, Verdict};
+use super::{Backend, Fault, Frontends, Inputs, Port, Route, Verdict};
 use crate::plan::{self, ForwardingPath, Frontend};
 use crate::status::condition::Code;
 use crate::status::{Condition, Severity};
+
+/// The results of [`Inputs::backends`] for the frontends that a merge has met so far.
+type BackendCache = BTreeMap<Port, BTreeMap<SocketAddr, Backend>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Verdicts {
@@ -33,29 +36,52 @@ impl Verdicts {
     ) -> Self {
         let reports: Vec<_> = reports.collect();
         let mut merged = Self::default();
-        let mut backends = BTreeMap::new();
+        let mut backends = BackendCache::new();
         for &(host, report) in &reports {
-            if let Some(fault) = &report.fault {
-                merged.faulty_nodes.insert(host.to_owned(), fault.clone());
-            }
-            merged.has_working_peer |= report.forwards && host != inputs.host();
-
-            for ((port, address), evidence) in &report.verdicts {
-                let of_port = backends.entry(*port).or_insert_with(|| inputs.backends(*port));
-                if let Some(backend) = of_port.get(address)
-                    && inputs.prober(*port, backend) == host
-                {
-                    let judgement = Judgement::new(*backend, host, evidence.clone());
-                    merged.add(*port, judgement, report.alarms.contains(port));
-                }
-            }
+            merged.add_report(inputs, host, report, &mut backends);
         }
 
         let unrouted = merged.add_unrouted_pods(inputs, &reports);
-        for (port, judgements) in &mut merged.ports {
+        merged.decide_effects(inputs, &unrouted, &mut backends);
+        merged
+    }
+
+    /// Adds what `host` reports about itself, and about the backends that it is the one to probe.
+    fn add_report(
+        &mut self,
+        inputs: &Inputs,
+        host: &str,
+        report: &Report,
+        backends: &mut BackendCache,
+    ) {
+        if let Some(fault) = &report.fault {
+            self.faulty_nodes.insert(host.to_owned(), fault.clone());
+        }
+        self.has_working_peer |= report.forwards && host != inputs.host();
+
+        for ((port, address), evidence) in &report.verdicts {
+            let of_port = backends.entry(*port).or_insert_with(|| inputs.backends(*port));
+            if let Some(backend) = of_port.get(address)
+                && inputs.prober(*port, backend) == host
+            {
+                let judgement = Judgement::new(*backend, host, evidence.clone());
+                self.add(*port, judgement, report.alarms.contains(port));
+            }
+        }
+    }
+
+    /// Decides for each frontend which backends are excluded, and whether all refuse. `unrouted` are the Pods from
+    /// [`Self::add_unrouted_pods`].
+    fn decide_effects(
+        &mut self,
+        inputs: &Inputs,
+        unrouted: &BTreeSet<Target>,
+        backends: &mut BackendCache,
+    ) {
+        for (port, judgements) in &mut self.ports {
             let backend_count =
                 backends.entry(*port).or_insert_with(|| inputs.backends(*port)).len();
-            let may_exclude = merged.alarms.contains_key(port) && inputs.may_exclude(*port);
+            let may_exclude = self.alarms.contains_key(port) && inputs.may_exclude(*port);
             let max_exclusions = may_exclude.then_some(backend_count / 2);
             compare(judgements, max_exclusions);
             if inputs.has_sticky_pods(*port) {
@@ -72,10 +98,9 @@ impl Verdicts {
                 .values()
                 .filter(|judgement| judgement.evidence.verdict == Verdict::Fails(Fault::Refused));
             if may_exclude && refusals.count() == backend_count {
-                merged.refusing.insert(*port);
+                self.refusing.insert(*port);
             }
         }
-        merged
     }
 
     fn add(&mut self, port: Port, judgement: Judgement, affects_clients: bool) {
@@ -239,17 +264,8 @@ impl Verdicts {
         planned: &Frontend,
     ) -> Option<Frontend> {
         let judgements = self.ports.get(&port)?;
-        // A firewall that admits only the service proxy's path moves the whole port there.
-        for Judgement { backend, host, evidence, .. } in judgements.values() {
-            if let Verdict::NeedsProxy(fault @ Fault::Firewall(_)) = &evidence.verdict
-                && backend.route == Route::Local
-            {
-                let cause = fault.describe(inputs.name(port), port, backend, host).summary();
-                return Some(Frontend {
-                    delegated: Some(cause.into()),
-                    ..with_proxy(inputs, port, planned)
-                });
-            }
+        if let Some(delegated) = delegate_for_firewall(inputs, port, planned, judgements) {
+            return Some(delegated);
         }
 
         let mut backends = planned.served_by().into_owned();
@@ -322,6 +338,27 @@ impl Verdicts {
         }
         self
     }
+}
+
+/// The frontend left to the service proxy, if a firewall admits only the proxy's path to one of its local backends.
+fn delegate_for_firewall(
+    inputs: &Inputs,
+    port: Port,
+    planned: &Frontend,
+    judgements: &BTreeMap<SocketAddr, Judgement>,
+) -> Option<Frontend> {
+    for Judgement { backend, host, evidence, .. } in judgements.values() {
+        if let Verdict::NeedsProxy(fault @ Fault::Firewall(_)) = &evidence.verdict
+            && backend.route == Route::Local
+        {
+            let cause = fault.describe(inputs.name(port), port, backend, host).summary();
+            return Some(Frontend {
+                delegated: Some(cause.into()),
+                ..with_proxy(inputs, port, planned)
+            });
+        }
+    }
+    None
 }
 
 /// The frontend with the service proxy as the only backend for new connections.

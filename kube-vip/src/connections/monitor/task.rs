@@ -344,37 +344,68 @@ impl Task {
         self.schedule.end_alarms(|target| previous.has_effect(target), now);
         self.schedule.retry_and_prune(&inputs, now);
 
-        let mut report = self.own_report(finished);
-        let peers = self.reports.iter().map(|(host, (report, _))| (host.as_str(), report));
-        let verdicts = Verdicts::merge(&inputs, peers.chain([(inputs.host(), &report)]));
-        let verdicts = Arc::new(verdicts.following(&inputs, &previous));
-        self.shared.verdicts.send_replace(Arc::clone(&verdicts));
-        if previous.effects() != verdicts.effects() {
-            self.shared.changed.notify_one();
-        }
-
-        let newly_failing = verdicts.newly_failing(&previous);
-        if !newly_failing.is_empty() {
-            for port in newly_failing {
-                self.schedule.reset_backoff(port, now);
-            }
-            self.schedule.retry_and_prune(&inputs, now);
-        }
+        let report = self.own_report(finished);
+        let verdicts = self.publish_verdicts(&inputs, &report, &previous);
+        self.retry_newly_failing(&inputs, &verdicts, &previous, now);
 
         self.answer_requests(&report, &verdicts, now);
         self.update_no_retry(&verdicts, now);
 
         self.probe_witnesses(&inputs, &verdicts, now);
+        self.send_needed(report, requested, &verdicts, now);
+        self.start_probes(&inputs, now);
+    }
 
-        // The peers need only the verdicts of frontends that `doctor` has asked for, or that have an alarm.
+    /// Merges this host's `report` with those of the peers, publishes the result, and signals any new effect.
+    fn publish_verdicts(
+        &self,
+        inputs: &Inputs,
+        report: &Report,
+        previous: &Verdicts,
+    ) -> Arc<Verdicts> {
+        let peers = self.reports.iter().map(|(host, (report, _))| (host.as_str(), report));
+        let verdicts = Verdicts::merge(inputs, peers.chain([(inputs.host(), report)]));
+        let verdicts = Arc::new(verdicts.following(inputs, previous));
+
+        self.shared.verdicts.send_replace(Arc::clone(&verdicts));
+        if previous.effects() != verdicts.effects() {
+            self.shared.changed.notify_one();
+        }
+        verdicts
+    }
+
+    /// Resets the probe backoff of the frontends that have begun to fail since the `previous` verdicts.
+    fn retry_newly_failing(
+        &mut self,
+        inputs: &Inputs,
+        verdicts: &Verdicts,
+        previous: &Verdicts,
+        now: Instant,
+    ) {
+        let newly_failing = verdicts.newly_failing(previous);
+        if !newly_failing.is_empty() {
+            for port in newly_failing {
+                self.schedule.reset_backoff(port, now);
+            }
+            self.schedule.retry_and_prune(inputs, now);
+        }
+    }
+
+    /// Sends `report` with only the verdicts that the peers need: those of the frontends that `doctor` has `requested`,
+    /// or that have an alarm.
+    fn send_needed(
+        &mut self,
+        mut report: Report,
+        requested: BTreeSet<Port>,
+        verdicts: &Verdicts,
+        now: Instant,
+    ) {
         let mut shared_ports = requested;
         for (port, _) in verdicts.alarms() {
             shared_ports.insert(port);
         }
         report.verdicts.retain(|((port, _), _)| shared_ports.contains(port));
         self.send(report, now);
-
-        self.start_probes(&inputs, now);
     }
 
     fn own_report(&self, finished: Vec<u32>) -> Report {

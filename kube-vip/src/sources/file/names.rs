@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::config::{
-    Backend, BackendOptions, Config, ConfigError, NoticeKind, ServicePorts, is_link_local,
+    Backend, BackendOptions, Config, ConfigError, NoticeKind, ServicePorts, Vips, is_link_local,
 };
 use crate::linux::nss;
 use crate::linux::{StateFile, run_dir};
@@ -197,13 +197,6 @@ impl Resolver {
 ///
 /// `own` stands in for loopback, which the kernel cannot balance to: Debian resolves a host's own name to 127.0.1.1.
 fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, own: &[IpAddr]) {
-    let is_usable = |address: &IpAddr| {
-        !(config.vips.contains(address)
-            || is_link_local(*address)
-            || address.is_unspecified()
-            || address.is_multicast())
-    };
-
     for balancer in &mut config.load_balancers {
         let Some(options) =
             Arc::make_mut(&mut config.features).host.balancers.get_mut(&balancer.name)
@@ -213,16 +206,10 @@ fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, ow
 
         let mut backends = balancer.backends.to_vec();
         let needs_ipv6 = !options.is_proxied && balancer.on(&config.vips).any(IpAddr::is_ipv6);
+        let for_loopback = (!options.is_proxied).then_some(own);
         for named in &options.names {
             let Some(resolved) = addresses.get(&named.name) else { continue };
-            let found = resolved.iter().filter_map(|address| {
-                if address.is_loopback() && !options.is_proxied {
-                    own.iter().find(|own| own.is_ipv4() == address.is_ipv4() && is_usable(own))
-                } else {
-                    Some(address)
-                }
-            });
-            let mut found = Vec::from_iter(found.copied().filter(is_usable).take(MAX_ADDRESSES));
+            let mut found = usable_addresses(resolved, for_loopback, &config.vips);
             // A dual-stack host would otherwise become two backends.
             if !needs_ipv6 && found.iter().any(IpAddr::is_ipv4) {
                 found.retain(IpAddr::is_ipv4);
@@ -244,4 +231,28 @@ fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, ow
         backends.truncate(balancer.table_size.slots() as usize);
         balancer.backends = backends.into();
     }
+}
+
+/// The addresses among `resolved` that can be backends. With `for_loopback`, a loopback address is replaced by the
+/// first usable one of its family from that list.
+fn usable_addresses(
+    resolved: &Addresses,
+    for_loopback: Option<&[IpAddr]>,
+    vips: &Vips,
+) -> Vec<IpAddr> {
+    let found = resolved.iter().filter_map(|address| match for_loopback {
+        Some(own) if address.is_loopback() => {
+            own.iter().find(|own| own.is_ipv4() == address.is_ipv4() && is_usable(**own, vips))
+        }
+        _ => Some(address),
+    });
+    found.copied().filter(|address| is_usable(*address, vips)).take(MAX_ADDRESSES).collect()
+}
+
+/// Whether a backend can have `address`.
+fn is_usable(address: IpAddr, vips: &Vips) -> bool {
+    !(vips.contains(&address)
+        || is_link_local(address)
+        || address.is_unspecified()
+        || address.is_multicast())
 }

@@ -38,27 +38,41 @@ pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryP
             continue;
         }
 
-        let skips_netfilter_at_owner =
-            policy.is_automatic_beside_proxy(frontend) && has_remote_backend(frontend);
-        unreported.retain(|rule| {
-            let missed = subject.blind_rule(rule).or_else(|| subject.skipped_rule(rule, policy));
-            let is_missed = missed.is_some();
-            let partial =
-                || subject.partial_rule(rule, policy).filter(|_| skips_netfilter_at_owner);
-            let Some(warning) = missed.or_else(partial) else { return true };
-
-            // A chain's first rule that sees nothing matters more than one that sees a part.
-            let key = (rule.chain.to_string(), *port);
-            if is_missed && keys_with_missed_rule.insert(key.clone()) {
-                report.warnings.remove(&key);
-            }
-            if report.warnings.len() < MAX_WARNINGS {
-                report.warnings.entry(key).or_insert(warning);
-            }
-            false
-        });
+        warn_of_rules(&subject, policy, &mut unreported, &mut keys_with_missed_rule, &mut report);
     }
     report
+}
+
+/// Warns of the `unreported` rules that miss some or all packets of `subject`, and takes them off that list.
+///
+/// `keys_with_missed_rule` are the chains and ports that already have a rule which sees none of their packets.
+fn warn_of_rules(
+    subject: &Subject<'_>,
+    policy: &DeliveryPolicy,
+    unreported: &mut Vec<&Rule>,
+    keys_with_missed_rule: &mut BTreeSet<(String, TransportAddr)>,
+    report: &mut Report,
+) {
+    let Subject { port, frontend, .. } = *subject;
+    let skips_netfilter_at_owner =
+        policy.is_automatic_beside_proxy(frontend) && has_remote_backend(frontend);
+
+    unreported.retain(|rule| {
+        let missed = subject.blind_rule(rule).or_else(|| subject.skipped_rule(rule, policy));
+        let is_missed = missed.is_some();
+        let partial = || subject.partial_rule(rule, policy).filter(|_| skips_netfilter_at_owner);
+        let Some(warning) = missed.or_else(partial) else { return true };
+
+        // A chain's first rule that sees nothing matters more than one that sees a part.
+        let key = (rule.chain.to_string(), *port);
+        if is_missed && keys_with_missed_rule.insert(key.clone()) {
+            report.warnings.remove(&key);
+        }
+        if report.warnings.len() < MAX_WARNINGS {
+            report.warnings.entry(key).or_insert(warning);
+        }
+        false
+    });
 }
 
 /// Adds one warning if the route that bans `clients` misses some connections of a Service.

@@ -61,19 +61,7 @@ impl<'a> Walk<'a> {
                 let mut inner = position;
                 inner.is_conditional |= selector.is_conditional;
                 self.chain(target, inner, depth + 1);
-
-                // Later rules get no packet of a Service.
-                if target == PROXY_NAT_CHAIN && position.stage == Stage::Nat {
-                    position.stage = Stage::Other;
-                }
-                if target == PROXY_CHAIN {
-                    self.firewall.has_kube_proxy = true;
-                    position.shortcut = Some(Shortcut::ProxyMark);
-                }
-                // kube-proxy's mark is then not needed, and would skip the plugin's NetworkPolicies.
-                if PLUGIN_CHAINS.iter().any(|prefix| target.starts_with(prefix)) {
-                    position.shortcut.take_if(|shortcut| *shortcut == Shortcut::ProxyMark);
-                }
+                self.note_jump(target, &mut position);
             }
 
             if selector.reads_nat_status && selector.action == Action::Accept {
@@ -82,6 +70,22 @@ impl<'a> Walk<'a> {
             // After a return, the rest of the chain sees only some packets.
             position.is_conditional |=
                 selector.action == Action::Branch && parsed.targets.is_empty();
+        }
+    }
+
+    /// Notes what a jump to a chain of kube-proxy or of a network plugin means for the `position` of the later rules.
+    fn note_jump(&mut self, target: &str, position: &mut Position) {
+        // Later rules get no packet of a Service.
+        if target == PROXY_NAT_CHAIN && position.stage == Stage::Nat {
+            position.stage = Stage::Other;
+        }
+        if target == PROXY_CHAIN {
+            self.firewall.has_kube_proxy = true;
+            position.shortcut = Some(Shortcut::ProxyMark);
+        }
+        // kube-proxy's mark is then not needed, and would skip the plugin's NetworkPolicies.
+        if PLUGIN_CHAINS.iter().any(|prefix| target.starts_with(prefix)) {
+            position.shortcut.take_if(|shortcut| *shortcut == Shortcut::ProxyMark);
         }
     }
 

@@ -198,6 +198,18 @@ impl Prober {
             }
         }
 
+        self.speak_protocol(stream, tls, stage).await
+    }
+
+    /// Performs the check's exchange on an open connection, and names its current step in `stage`.
+    async fn speak_protocol(
+        &mut self,
+        stream: &mut Stream,
+        tls: Option<&Tls>,
+        stage: &mut String,
+    ) -> io::Result<()> {
+        let how = &self.check.how;
+
         // The futures are boxed, so that thousands of plain checks do not carry the largest.
         match (&how.probe, how.test()) {
             (Probe::Http(probe), _) => {

@@ -69,20 +69,40 @@ pub(super) async fn run(
         state.reschedule(&check, started);
         log_change(&check, &before, &state.health, is_refused);
 
-        healths.send_if_modified(|healths| {
-            let Some(published) = healths.get_mut(&check) else { return false };
-            published.clone_from(&state.health);
-
-            let has_new_reachability = unreachable.send_if_modified(|checks| {
-                if failed_to_connect && !state.health.up {
-                    checks.insert(check.clone())
-                } else {
-                    checks.remove(&check)
-                }
-            });
-            has_new_reachability || has_new_state(&check, &before, &state.health)
-        });
+        let transition = Transition { before: &before, after: &state.health, failed_to_connect };
+        publish(&check, &transition, &healths, &unreachable);
     }
+}
+
+/// What a conclusive probe has done to a check's health.
+struct Transition<'a> {
+    before: &'a Health,
+    after: &'a Health,
+    failed_to_connect: bool,
+}
+
+/// Stores the new health and reachability of `check`, and wakes the receivers only for a change that matters.
+fn publish(
+    check: &Check,
+    transition: &Transition<'_>,
+    healths: &watch::Sender<Healths>,
+    unreachable: &watch::Sender<BTreeSet<Check>>,
+) {
+    let Transition { before, after, failed_to_connect } = *transition;
+
+    healths.send_if_modified(|healths| {
+        let Some(published) = healths.get_mut(check) else { return false };
+        published.clone_from(after);
+
+        let has_new_reachability = unreachable.send_if_modified(|checks| {
+            if failed_to_connect && !after.up {
+                checks.insert(check.clone())
+            } else {
+                checks.remove(check)
+            }
+        });
+        has_new_reachability || has_new_state(check, before, after)
+    });
 }
 
 /// Waits until the next probe is due. Returns whether the server has closed the held connection.

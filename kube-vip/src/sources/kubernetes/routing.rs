@@ -10,7 +10,7 @@ use super::control_plane::NAME;
 use super::watches::Snapshot;
 use super::{pools, routers};
 use crate::config::{
-    Config, ConfigError, Holding, PortRange, Problem, Router, Routing, RoutingTable,
+    Config, ConfigError, Holding, Peering, PortRange, Problem, Router, Routing, RoutingTable,
     ServiceCondition,
 };
 use crate::settings::{self, Bgp, Manager, Mode};
@@ -55,17 +55,10 @@ pub(super) fn add(
         return Ok(());
     }
 
-    let mut peerings = Vec::new();
-    if let Some(bgp) = &manager.bgp {
-        let speaker = routers::speaker(bgp, &config.local_peer, links).map_err(|message| {
-            let path = "bgp_routerinterface".to_owned();
-            ConfigError::new(NAME, vec![Problem { origin: None, line: None, path, message }])
-        })?;
-        let from_secret = secret.refresh(bgp, snapshot, &mut config.notices);
-        let (found, notice) = routers::peerings(bgp, &speaker, &from_secret, snapshot.own_node);
-        peerings = found;
-        config.notices.extend(notice);
-    }
+    let mut peerings = match &manager.bgp {
+        Some(bgp) => configured_peerings(config, bgp, snapshot, links, secret)?,
+        None => Vec::new(),
+    };
     for peering in pools::routes::peerings(snapshot.policy, &config.local_peer) {
         routers::add_if_new(&mut peerings, peering);
     }
@@ -80,6 +73,25 @@ pub(super) fn add(
     config.nat_ports =
         Some(if manager.services.is_some() { SERVICES_PORTS } else { CONTROL_PLANE_PORTS });
     Ok(())
+}
+
+/// The sessions with the routers of the settings, the Secret and this Node. Problems become notices in `config`.
+fn configured_peerings(
+    config: &mut Config,
+    bgp: &Bgp,
+    snapshot: &Snapshot<'_>,
+    links: &Links,
+    secret: &SecretRouters,
+) -> Result<Vec<Peering>, ConfigError> {
+    let speaker = routers::speaker(bgp, &config.local_peer, links).map_err(|message| {
+        let path = "bgp_routerinterface".to_owned();
+        ConfigError::new(NAME, vec![Problem { origin: None, line: None, path, message }])
+    })?;
+
+    let from_secret = secret.refresh(bgp, snapshot, &mut config.notices);
+    let (peerings, notice) = routers::peerings(bgp, &speaker, &from_secret, snapshot.own_node);
+    config.notices.extend(notice);
+    Ok(peerings)
 }
 
 /// Whether this node is drained. An invalid value counts as false, and adds a notice.

@@ -78,19 +78,7 @@ pub(super) async fn follow(
         return channels::constant(Input::default());
     };
 
-    let mut reader = Reader {
-        api: Poller::new(server.clone()),
-        namespace,
-        networks,
-        saved,
-        secret: Vec::new(),
-        tunnels: Vec::new(),
-        options: BTreeMap::new(),
-        warnings: Vec::new(),
-        errors: Vec::new(),
-        api_servers: manager.control_plane.as_ref().map(|_| Vec::new()),
-    };
-
+    let mut reader = Reader::new(server, manager, namespace, networks, saved);
     let is_restored = reader.restore();
     if !is_restored {
         let is_read = reader.read().await;
@@ -181,6 +169,28 @@ struct Reader {
 }
 
 impl Reader {
+    /// A reader of the Secret in `namespace` that has no tunnels yet.
+    fn new(
+        server: &Access,
+        manager: &Manager,
+        namespace: String,
+        networks: Networks,
+        saved: Part<SavedTunnels>,
+    ) -> Self {
+        Self {
+            api: Poller::new(server.clone()),
+            namespace,
+            networks,
+            saved,
+            secret: Vec::new(),
+            tunnels: Vec::new(),
+            options: BTreeMap::new(),
+            warnings: Vec::new(),
+            errors: Vec::new(),
+            api_servers: manager.control_plane.as_ref().map(|_| Vec::new()),
+        }
+    }
+
     /// Adopts the saved configuration, and returns whether there was one.
     fn restore(&mut self) -> bool {
         let Some(SavedTunnels { secret, endpoints, api_servers }) = self.saved.get() else {

@@ -107,13 +107,7 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
         }
 
         if let Some(vips) = drain_vip_events(first_event, &mut events) {
-            links.send_if_modified(|links| {
-                let mut changed = false;
-                for vip in &vips {
-                    changed |= vip.apply(links);
-                }
-                changed
-            });
+            publish_vip_events(&links, &vips);
             sleep(throttle::pause_after(Duration::ZERO, 0)).await;
             continue;
         }
@@ -123,11 +117,7 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
         match snapshot().await {
             Ok(current) => {
                 let entries = current.values().map(|link| 1 + link.addresses.len()).sum();
-                links.send_if_modified(|known| {
-                    let changed = *known != current;
-                    *known = current;
-                    changed
-                });
+                publish_dump(&links, current);
                 sleep(throttle::pause_after(started.elapsed(), entries)).await;
             }
             Err(error) => {
@@ -137,6 +127,26 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
             }
         }
     }
+}
+
+/// Applies added and removed VIPs to `links`, and wakes the receivers if that changes anything.
+fn publish_vip_events(links: &watch::Sender<Links>, vips: &[VipEvent]) {
+    links.send_if_modified(|links| {
+        let mut changed = false;
+        for vip in vips {
+            changed |= vip.apply(links);
+        }
+        changed
+    });
+}
+
+/// Replaces `links` with a full dump, and wakes the receivers if it differs.
+fn publish_dump(links: &watch::Sender<Links>, current: Links) {
+    links.send_if_modified(|known| {
+        let changed = *known != current;
+        *known = current;
+        changed
+    });
 }
 
 /// Consumes all queued events. Returns them, with `first`, if they can be applied without a full dump.

@@ -8,7 +8,7 @@ use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::{Name, Services};
 use tokio::time::sleep;
 
-use super::balancer::{Balancer, NO_CLASS, Presence, State};
+use super::balancer::{Balancer, NO_CLASS, Presence, Presences, State};
 use super::filter::Filter;
 use super::identity::Identity;
 use super::sightings::{Cluster, Scene};
@@ -56,21 +56,31 @@ pub(crate) async fn foresee(
     conclude(identity, &mut tracker, &filter, &mut cluster, &survey);
 
     let mut balancers = Scene::new(identity, &cluster, &survey).sightings();
-    for (balancer, mut presence) in tracker.presences() {
-        if !balancers.contains_key(&balancer) {
-            presence.state = State::Stopped;
-            presence.evidence = "it has served Services before".to_owned();
-            balancers.insert(balancer.clone(), presence.clone());
-        }
-        filter.rivals.insert(balancer, presence);
-    }
+    add_rivals(&tracker, &mut filter, &mut balancers);
 
     filter.input = cluster.services;
     filter.held = survey.held;
     filter.judge_all();
 
+    Ok(summarize(identity, filter, balancers))
+}
+
+/// Makes the tracked load balancers the filter's rivals, and adds those that were not `sighted` as stopped.
+fn add_rivals(tracker: &Tracker, filter: &mut Filter, sighted: &mut Presences) {
+    for (balancer, mut presence) in tracker.presences() {
+        if !sighted.contains_key(&balancer) {
+            presence.state = State::Stopped;
+            presence.evidence = "it has served Services before".to_owned();
+            sighted.insert(balancer.clone(), presence.clone());
+        }
+        filter.rivals.insert(balancer, presence);
+    }
+}
+
+/// Reads the decision off a filter that has judged all Services.
+fn summarize(identity: &Identity, filter: Filter, balancers: Presences) -> Foresight {
     let held = filter.input.iter().filter(|(_, service)| filter.holds(service));
-    Ok(Foresight {
+    Foresight {
         held: held.map(|(name, _)| name.clone()).collect(),
         has_metallb: balancers.contains_key(&Balancer::Metallb),
         balancers: balancers.into_values().collect(),
@@ -80,5 +90,5 @@ pub(crate) async fn foresee(
             .values()
             .any(|rival| rival.classes.contains(&identity.rules.class.name)),
         services: filter.output,
-    })
+    }
 }

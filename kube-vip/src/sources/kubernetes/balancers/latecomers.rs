@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use kube_vip_kubernetes::inspect::{Query, list};
+use kube_vip_kubernetes::services::Name;
 use kube_vip_kubernetes::{Client, Installation, survey};
 
 use super::balancer::{Balancer, class_of};
+use super::pods::BalancerPod;
 use super::survey::list_pods;
 use crate::config::Config;
 use crate::status::condition::{Code, Condition};
@@ -45,18 +47,22 @@ pub(crate) async fn find_latecomers(
     for pod in &pods {
         let contested = pod.classes.iter().find_map(|class| served_by_class.get(class.as_str()));
         let Some(service) = contested else { continue };
-
-        let balancer = &pod.balancer;
-        let message = format!(
-            "{balancer} runs as the Pod {}, and also takes Services that kube-vip serves, such as \
-             {service}",
-            pod.name
-        );
-        let remedy = format!(
-            "remove {balancer}, or give it a loadBalancerClass; to go back to it, run `kube-vip \
-             uninstall`"
-        );
-        found.insert(balancer, Code::OtherLoadBalancer.condition(balancer, message, remedy));
+        found.insert(&pod.balancer, contest_condition(pod, service));
     }
     Ok(found.into_values().collect())
+}
+
+/// The condition for a load balancer's Pod that also takes `service`.
+fn contest_condition(pod: &BalancerPod, service: &Name) -> Condition {
+    let balancer = &pod.balancer;
+    let message = format!(
+        "{balancer} runs as the Pod {}, and also takes Services that kube-vip serves, such as \
+         {service}",
+        pod.name
+    );
+    let remedy = format!(
+        "remove {balancer}, or give it a loadBalancerClass; to go back to it, run `kube-vip \
+         uninstall`"
+    );
+    Code::OtherLoadBalancer.condition(balancer, message, remedy)
 }

@@ -49,6 +49,28 @@ struct Record {
     expires: Option<Instant>,
 }
 
+impl Record {
+    /// Notes whether the endpoints are gone only because the Service has stopped selecting their Pods.
+    fn update_deselection(&mut self, service: &Service, endpoints: Endpoints, now: Instant) {
+        // Endpoints that vanish with an edited or empty selector may leave their Pods running.
+        if endpoints == Endpoints::Serving {
+            self.is_deselected = false;
+        } else {
+            let was_edited = self.selector_edited.is_some_and(|time| now < time + GRACE_PERIOD);
+            self.is_deselected |= was_edited || service.selector.is_empty();
+        }
+    }
+
+    /// Lets the record expire after the grace period if the Pods were deleted, and keeps it otherwise.
+    fn update_expiry(&mut self, endpoints: Endpoints, now: Instant) {
+        if endpoints == Endpoints::None && !self.is_deselected {
+            self.expires.get_or_insert(now + GRACE_PERIOD);
+        } else {
+            self.expires = None;
+        }
+    }
+}
+
 impl Draining {
     /// Continues from the previous agent's records.
     pub(super) fn restore(state: &SavedState) -> Self {
@@ -89,20 +111,8 @@ impl Draining {
             record.selector_edited = Some(now);
         }
 
-        // Endpoints that vanish with an edited or empty selector may leave their Pods running.
-        if endpoints == Endpoints::Serving {
-            record.is_deselected = false;
-        } else {
-            let was_edited = record.selector_edited.is_some_and(|time| now < time + GRACE_PERIOD);
-            record.is_deselected |= was_edited || service.selector.is_empty();
-        }
-
-        // Otherwise the Pods were deleted, and are gone after the grace period.
-        if endpoints == Endpoints::None && !record.is_deselected {
-            record.expires.get_or_insert(now + GRACE_PERIOD);
-        } else {
-            record.expires = None;
-        }
+        record.update_deselection(service, endpoints, now);
+        record.update_expiry(endpoints, now);
 
         let is_kept = record.expires.is_none_or(|time| now < time);
         self.records.by_service.set(name, is_kept.then_some(record));

@@ -101,19 +101,24 @@ impl Evaluator {
             &mut self.cache,
         );
 
-        config.vips = config
-            .vips
-            .iter()
-            .map(|(address, vip)| (*address, Vip { owner: Owner::Vrrp, ..vip.clone() }))
-            .collect();
-        let groups = vec![self.group(&config, objects)];
-        config.election = Election::Vrrp(Box::new(Vrrp { groups, secret: None, discovered: true }));
+        self.elect_by_vrrp(&mut config, objects);
 
         // No service proxy knows these VIPs, and kube-keepalived-vip checks each Pod, as plain hosts do.
         for ((vip, ..), balancer) in ports.iter() {
             config.load_balancers.push(with_health_check(balancer, *vip));
         }
         (config, ServicePorts::default())
+    }
+
+    /// Hands all VIPs to one VRRP group.
+    fn elect_by_vrrp(&self, config: &mut Config, objects: &Objects<'_>) {
+        config.vips = config
+            .vips
+            .iter()
+            .map(|(address, vip)| (*address, Vip { owner: Owner::Vrrp, ..vip.clone() }))
+            .collect();
+        let groups = vec![self.group(config, objects)];
+        config.election = Election::Vrrp(Box::new(Vrrp { groups, secret: None, discovered: true }));
     }
 
     /// Adds the VIPs that have no Service, and expresses the others as load balancer Services.

@@ -38,6 +38,15 @@ pub(super) struct Clients<'a> {
     published: OnceCell<HashMap<IpAddr, Vec<&'a Service>>>,
 }
 
+/// What a Service has got of the addresses that it requests.
+struct Assignment {
+    /// The fixed and the leased addresses, in the order of the request.
+    addresses: Vec<IpAddr>,
+    leased: Vec<IpAddr>,
+    /// Why the first missing lease is missing.
+    first_error: Option<ServiceCondition>,
+}
+
 #[derive(Clone)]
 struct Group {
     template: DhcpClient,
@@ -95,6 +104,29 @@ impl<'a> Clients<'a> {
         request: &DhcpRequest,
     ) -> Result<Option<ServiceCondition>, ServiceCondition> {
         let group = self.get_or_add_group(name, service, request)?;
+        let Assignment { addresses, leased, first_error } =
+            self.assign(name, service, request, &group);
+        if addresses.is_empty()
+            && let Some(error) = first_error
+        {
+            return Err(error);
+        }
+
+        if let Some(macvlan) = &group.template.macvlan {
+            self.record_annotations(name, request, macvlan, leased);
+        }
+        service.annotations.extend([("loadbalancerIPs", join(&addresses).as_str())]);
+        Ok(first_error)
+    }
+
+    /// Joins a client for each lease that the Service requests, and collects the addresses that it has so far.
+    fn assign(
+        &mut self,
+        name: &Name,
+        service: &Service,
+        request: &DhcpRequest,
+        group: &Group,
+    ) -> Assignment {
         let requested = match request.dns_name {
             Some(_) => service.families.or(self.context.dhcp.families).wildcards().collect(),
             None => request.addresses.clone(),
@@ -112,7 +144,7 @@ impl<'a> Clients<'a> {
 
             let ipv6 = address.is_ipv6();
             let hint = request.hints.iter().copied().find(|hint| hint.is_ipv6() == ipv6);
-            match self.join_client(name, service, &group, ipv6, hint) {
+            match self.join_client(name, service, group, ipv6, hint) {
                 Ok(address) => {
                     addresses.push(address);
                     leased.push(address);
@@ -122,17 +154,7 @@ impl<'a> Clients<'a> {
                 }
             }
         }
-        if addresses.is_empty()
-            && let Some(error) = first_error
-        {
-            return Err(error);
-        }
-
-        if let Some(macvlan) = &group.template.macvlan {
-            self.record_annotations(name, request, macvlan, leased);
-        }
-        service.annotations.extend([("loadbalancerIPs", join(&addresses).as_str())]);
-        Ok(first_error)
+        Assignment { addresses, leased, first_error }
     }
 
     /// Records the MAC address and the leased addresses, to be written to the Service.

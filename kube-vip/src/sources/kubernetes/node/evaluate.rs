@@ -77,14 +77,8 @@ impl Node {
         let (services, slices) = snapshot.services?;
 
         let (current_config, current_ports) = current;
-        // Only the parts of a Node that the digest covers need a full evaluation.
-        if snapshot.has_changed_nodes {
-            let published =
-                link_addresses::published(snapshot.nodes, &current_config.link_addresses);
-            let digest = digest::of_nodes(&self.manager.node, snapshot, &published);
-            if digest != self.nodes_digest.load(Ordering::Relaxed) {
-                return None;
-            }
+        if snapshot.has_changed_nodes && self.has_new_nodes_digest(snapshot, current_config) {
+            return None;
         }
 
         let mut catalog = self.catalog();
@@ -120,6 +114,13 @@ impl Node {
 
         self.complete(&mut config, snapshot, &links, &published);
         Some(Change::All(Box::new(config), ports))
+    }
+
+    /// Whether the Nodes have changed in a part that the digest covers. Only those parts need a full evaluation.
+    fn has_new_nodes_digest(&self, snapshot: &Snapshot<'_>, current: &Config) -> bool {
+        let published = link_addresses::published(snapshot.nodes, &current.link_addresses);
+        let digest = digest::of_nodes(&self.manager.node, snapshot, &published);
+        digest != self.nodes_digest.load(Ordering::Relaxed)
     }
 
     /// Runs the catalog's `evaluate` between the steps of the optional features.

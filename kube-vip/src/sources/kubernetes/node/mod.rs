@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use self::interfaces::select_interfaces;
 use super::balancers::{Identity, TakenLeases};
 use super::catalog::Catalog;
-use super::claims::Claims;
+use super::claims::{Claims, Subscription};
 use super::control_plane::NAME;
 use super::feature_steps::{FeatureSteps, Publisher};
 use super::link_addresses;
@@ -222,6 +222,17 @@ enum Scope {
     All,
 }
 
+/// The inputs besides the cluster's watches whose changes start an evaluation.
+struct Triggers {
+    claims: Subscription,
+    tunnels: watch::Receiver<wireguard::Input>,
+    links: watch::Receiver<Links>,
+    feature_data: watch::Receiver<FeatureData>,
+    taken_leases: watch::Receiver<TakenLeases>,
+    /// What [`Node::ddns_bindings`] returned at the last change of `feature_data`.
+    ddns_bindings: Option<DhcpBindings>,
+}
+
 impl Node {
     /// Waits for everything that the first evaluation needs. Returns the watch of the WireGuard tunnels.
     async fn wait_for_inputs(
@@ -289,41 +300,30 @@ impl Node {
         mut self,
         mut current: (Config, ServicePorts),
         mut cluster: ClusterWatches,
-        mut tunnels: watch::Receiver<wireguard::Input>,
+        tunnels: watch::Receiver<wireguard::Input>,
         changes: mpsc::Sender<Result<Change, ConfigError>>,
     ) {
         let mut throttle = Throttle::default();
         let mut ended = Instant::now();
-        let mut updates = self.claims.subscribe();
-        let mut links = self.links.clone();
-        let mut feature_data = self.feature_data.clone();
-        let mut taken_leases = cluster.taken_leases.clone();
-        let mut ddns_bindings = None;
+        let mut triggers = Triggers {
+            claims: self.claims.subscribe(),
+            tunnels,
+            links: self.links.clone(),
+            feature_data: self.feature_data.clone(),
+            taken_leases: cluster.taken_leases.clone(),
+            ddns_bindings: None,
+        };
 
         loop {
             // Covers a Service that arrived just before the last snapshot.
             cluster.fetch_labels().await;
-            let mut scope = tokio::select! {
-                () = changes.closed() => return,
-                () = cluster.changed() => Scope::Reported,
-                affects_all = self.claims.changed(&mut updates) => {
-                    if affects_all { Scope::All } else { Scope::Reported }
-                }
-                Ok(()) = tunnels.changed() => {
-                    self.wireguard = tunnels.borrow_and_update().clone();
-                    Scope::All
-                }
-                Ok(()) = links.changed() => Scope::All,
-                Ok(()) = taken_leases.changed() => Scope::All,
-                Ok(()) = feature_data.changed() => {
-                    // With DDNS, the DHCP leases determine the control plane's VIPs.
-                    let old = std::mem::replace(&mut ddns_bindings, self.ddns_bindings());
-                    if old == ddns_bindings { Scope::Features } else { Scope::All }
-                }
+            let Some(mut scope) = self.wait_for_change(&mut cluster, &mut triggers, &changes).await
+            else {
+                return;
             };
             cluster.fetch_labels().await;
 
-            let taken = *taken_leases.borrow_and_update();
+            let taken = *triggers.taken_leases.borrow_and_update();
             if taken != self.taken_leases {
                 self.choose_leases(taken);
                 scope = Scope::All;
@@ -350,6 +350,34 @@ impl Node {
             ended = Instant::now();
             sleep(pause).await;
         }
+    }
+
+    /// Waits until an input changes, and returns what must be evaluated; `None` once `changes` has no receiver.
+    async fn wait_for_change(
+        &mut self,
+        cluster: &mut ClusterWatches,
+        triggers: &mut Triggers,
+        changes: &mpsc::Sender<Result<Change, ConfigError>>,
+    ) -> Option<Scope> {
+        let scope = tokio::select! {
+            () = changes.closed() => return None,
+            () = cluster.changed() => Scope::Reported,
+            affects_all = self.claims.changed(&mut triggers.claims) => {
+                if affects_all { Scope::All } else { Scope::Reported }
+            }
+            Ok(()) = triggers.tunnels.changed() => {
+                self.wireguard = triggers.tunnels.borrow_and_update().clone();
+                Scope::All
+            }
+            Ok(()) = triggers.links.changed() => Scope::All,
+            Ok(()) = triggers.taken_leases.changed() => Scope::All,
+            Ok(()) = triggers.feature_data.changed() => {
+                // With DDNS, the DHCP leases determine the control plane's VIPs.
+                let old = std::mem::replace(&mut triggers.ddns_bindings, self.ddns_bindings());
+                if old == triggers.ddns_bindings { Scope::Features } else { Scope::All }
+            }
+        };
+        Some(scope)
     }
 
     fn has_ddns(&self) -> bool {

@@ -24,6 +24,7 @@ use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::policy::NODE_ADDRESS_REMEDY;
 use kube_vip_kubernetes::services::{Name, Omission, Service, Services as Objects, Slice, Slices};
 
+use self::records::Exposures;
 use self::reservation::Request;
 use super::cache::{Cache, CacheEntry, all_ptr_eq};
 use super::capacity::{self, Backends};
@@ -60,11 +61,7 @@ pub(super) fn add(
 ) -> ServicePorts {
     let Some((services, slices)) = snapshot.services else { return ServicePorts::default() };
     let nodes = nodes_by_address(snapshot.nodes);
-
-    // The oldest Service wins a conflict.
-    let mut ours: Vec<_> =
-        services.iter().filter(|(_, service)| is_ours(service, &rules.class)).collect();
-    ours.sort_by_key(|(name, service)| (&service.created, *name));
+    let mut ours = ours_by_age(services, &rules.class);
 
     let mut builder = Builder::new(config, rules, holding, leases, snapshot, &nodes);
     let mut changed = builder.add_all(&ours, slices, cache);
@@ -91,15 +88,31 @@ pub(super) fn add(
     let features = Arc::make_mut(&mut config.features);
     features.rules = address_rules.into_iter().collect();
     features.set_reaches(reaches.into_iter().collect());
-
-    let unserved = services.iter().filter_map(|(name, service)| {
-        pending::left(name, service).or_else(|| pending::wrong_class(name, service, &rules.class))
-    });
-    let reported = evaluated.into_iter().chain(unserved);
-    config.services = reported.map(|service| (service.name.clone(), service)).collect();
+    report_services(config, evaluated, services, &rules.class);
 
     cache.store(changed, &ours, spare);
     ports.into_iter().collect()
+}
+
+/// The Services that `class` selects, the oldest first, because it wins a conflict.
+fn ours_by_age<'a>(services: &'a Objects, class: &Class) -> Vec<(&'a Name, &'a Arc<Service>)> {
+    let mut ours: Vec<_> = services.iter().filter(|(_, service)| is_ours(service, class)).collect();
+    ours.sort_by_key(|(name, service)| (&service.created, *name));
+    ours
+}
+
+/// Lists the `evaluated` Services in `config`, and those that are left to others or have the wrong class.
+fn report_services(
+    config: &mut Config,
+    evaluated: Vec<Arc<config::Service>>,
+    services: &Objects,
+    class: &Class,
+) {
+    let unserved = services.iter().filter_map(|(name, service)| {
+        pending::left(name, service).or_else(|| pending::wrong_class(name, service, class))
+    });
+    let reported = evaluated.into_iter().chain(unserved);
+    config.services = reported.map(|service| (service.name.clone(), service)).collect();
 }
 
 fn nodes_by_address(nodes: &Nodes) -> HashMap<IpAddr, &String> {
@@ -366,23 +379,14 @@ impl<'a, 'c> Builder<'a, 'c> {
             exposures.iter().flat_map(|(_, exposure)| exposure.warnings.clone()).collect();
         evaluated.troubles.extend(warnings);
 
-        let is_draining = self.draining.contains(name);
-        if is_draining {
-            evaluated.troubles.push(pending::no_endpoints(&vips, slices, is_draining));
-        } else if awaits_endpoints(self.rules, service, slices) {
-            // Some controllers create endpoints only once the status has an address.
-            evaluated.true_status = addresses::admitted_status(service, &vips);
-            return Err(pending::no_endpoints(&vips, slices, is_draining));
-        } else {
-            evaluated.troubles.extend(self.require_local_pod(service, &exposures, slices));
-        }
+        let request = Request { name, service, slices, vips: &vips };
+        self.check_endpoints(evaluated, &request, &exposures)?;
 
         if !self.has_room_for_vips(&vips) {
             let remedy = "several Services may share one";
             return Err(self.mark_full(LEASES, "addresses", remedy));
         }
 
-        let request = Request { name, service, slices, vips: &vips };
         let balancers = self.reserve_ports(evaluated, &request, before)?;
         if !balancers.is_empty() || features::needs_no_port(service) {
             self.register_ports(&balancers);
@@ -390,6 +394,28 @@ impl<'a, 'c> Builder<'a, 'c> {
             evaluated.vips = vips;
         }
         Ok(balancers)
+    }
+
+    /// Records what is wrong with the Service's endpoints, and fails if it must wait for its first one.
+    fn check_endpoints(
+        &mut self,
+        evaluated: &mut config::Service,
+        request: &Request<'_, '_>,
+        exposures: &Exposures,
+    ) -> Result<(), ServiceCondition> {
+        let Request { name, service, slices, vips } = *request;
+
+        let is_draining = self.draining.contains(name);
+        if is_draining {
+            evaluated.troubles.push(pending::no_endpoints(vips, slices, is_draining));
+        } else if awaits_endpoints(self.rules, service, slices) {
+            // Some controllers create endpoints only once the status has an address.
+            evaluated.true_status = addresses::admitted_status(service, vips);
+            return Err(pending::no_endpoints(vips, slices, is_draining));
+        } else {
+            evaluated.troubles.extend(self.require_local_pod(service, exposures, slices));
+        }
+        Ok(())
     }
 
     /// The Service's VIPs. Fails if it has none, or if a node has one of them.

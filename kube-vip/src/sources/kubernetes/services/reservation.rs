@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use kube_vip_base::reuse;
 use kube_vip_common::source::RANGES;
 use kube_vip_kubernetes::services::{IngressPort, Name, Port, Service, Slice};
@@ -111,12 +112,7 @@ impl<'a> Builder<'a, '_> {
         conditions: &mut Vec<ServiceCondition>,
     ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
         let Request { name, service, slices, .. } = *request;
-        let (sources, errors) = source_ranges::read(&service.source_ranges);
-        for error in errors {
-            conditions.push(ServiceCondition::new("SourceRangeRefused", error));
-        }
-
-        let sources = sources.filter(|_| !ports::inverts_source_ranges(service));
+        let sources = allowed_sources(service, conditions);
         let ranges = sources.as_ref().map_or(0, Vec::len) * frontend_count(free);
         self.check_room(frontend_count(free), ranges)?;
         let table_size = self.table_size(service, frontend_count(free), conditions);
@@ -219,6 +215,18 @@ impl<'a> Builder<'a, '_> {
         }
         balancers
     }
+}
+
+/// The client networks to which the load balancers are restricted, if any. Invalid ranges are added to `conditions`.
+fn allowed_sources(
+    service: &Service,
+    conditions: &mut Vec<ServiceCondition>,
+) -> Option<Vec<IpNet>> {
+    let (sources, errors) = source_ranges::read(&service.source_ranges);
+    for error in errors {
+        conditions.push(ServiceCondition::new("SourceRangeRefused", error));
+    }
+    sources.filter(|_| !ports::inverts_source_ranges(service))
 }
 
 fn frontend_count(free: &[FreePort<'_>]) -> usize {

@@ -19,15 +19,7 @@ impl Scheduler {
     pub(super) fn set_targets(&mut self, targets: &Targets) {
         self.sockets.bind(&targets.from, targets.port);
         self.port = targets.port;
-
-        for (address, peer) in self.table.iter_mut() {
-            if !targets.peers.contains_key(address) {
-                peer.data_plane = None;
-            }
-        }
-        self.inputs.digests.peers.send_modify(|digests| {
-            digests.retain(|address, _| targets.peers.contains_key(address));
-        });
+        self.forget_former_peers(targets);
 
         let has_other_vips = self.payload.served != targets.served;
         self.payload.served = targets.served;
@@ -57,6 +49,18 @@ impl Scheduler {
                 started += 1;
             }
         }
+    }
+
+    /// Stops probing the peers that are no longer among `targets`, and drops their digests.
+    fn forget_former_peers(&mut self, targets: &Targets) {
+        for (address, peer) in self.table.iter_mut() {
+            if !targets.peers.contains_key(address) {
+                peer.data_plane = None;
+            }
+        }
+        self.inputs.digests.peers.send_modify(|digests| {
+            digests.retain(|address, _| targets.peers.contains_key(address));
+        });
     }
 
     pub(super) fn handle_returns(&mut self, returned: &Returned) {
