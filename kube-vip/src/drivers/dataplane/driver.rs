@@ -25,7 +25,7 @@ use super::ebpf::pins::Pins;
 use super::ebpf::preload::PreloadedPrograms;
 use super::ebpf::records::{Records, ReplicationMaps};
 use super::ebpf::snapshot::MapSnapshot;
-use super::ebpf::sync::{COMPACTION_THRESHOLD, Changes, Options, SyncError};
+use super::ebpf::sync::{COMPACTION_THRESHOLD, Changes, MapSync, Options, Placed, SyncError};
 use super::ebpf::vacated::is_vacated;
 use super::ebpf::{counters, hidden_pins, remedy};
 use super::fence::{Fence, FenceError};
@@ -430,18 +430,8 @@ impl Driver {
             return Ok(Changes::default());
         };
 
-        let mut changed_vips = kernel.map_sync.changed_vips(desired);
-        changed_vips.extend(self.fence.take_withdrawn());
-
         // End lost leases first, so that this host stops answering before anything else changes.
-        for (vip, index) in kernel.map_sync.lost_leases(&changed_vips, desired) {
-            self.fence.give_up(&vip, index)?;
-        }
-
-        let leases = kernel.map_sync.assign_lease_indices(&changed_vips, desired)?;
-        for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
-            self.fence.give_up(vip, *index)?;
-        }
+        let leases = end_lost_leases(&mut kernel.map_sync, &self.fence, desired)?;
 
         if let Some(reservation) = &mut self.nat_ports
             && desired.frontends.values().any(|frontend| frontend.from_node)
@@ -459,17 +449,7 @@ impl Driver {
         self.interfaces.apply(context, desired)?;
         kernel.map_sync.finish_adoption(&kernel.object.maps, desired)?;
 
-        // Once, now that the programs are attached: remove the previous agent's rules. Unpinned programs vanish with a
-        // killed agent, so they get nftables rules as a backstop.
-        if let Some(instance) = self.leftover.take() {
-            if let Err(error) = nftables::remove_leftovers(&instance) {
-                warn!(%error, "failed to remove the nftables rules of a previous agent");
-            }
-            if kernel.pins.is_none() && self.own_clients.lifetime.is_some() {
-                self.backstop = Backstop::open(&instance, &self.fence);
-            }
-        }
-
+        self.replace_leftover_rules();
         for (index, vip, grant) in leases {
             if let Some(grant) = grant {
                 self.fence.take_up(&vip, index, grant.epoch)?;
@@ -482,11 +462,31 @@ impl Driver {
             self.fence.pack();
         }
 
+        self.serve_local_clients(desired);
+        Ok(changes)
+    }
+
+    /// Removes a previous agent's nftables rules, once, after the programs have been attached.
+    fn replace_leftover_rules(&mut self) {
+        let Some(instance) = self.leftover.take() else { return };
+        if let Err(error) = nftables::remove_leftovers(&instance) {
+            warn!(%error, "failed to remove the nftables rules of a previous agent");
+        }
+
+        // Unpinned programs vanish with a killed agent, so they get nftables rules as a backstop.
+        let is_unpinned = self.kernel.as_ref().is_some_and(|kernel| kernel.pins.is_none());
+        if is_unpinned && self.own_clients.lifetime.is_some() {
+            self.backstop = Backstop::open(&instance, &self.fence);
+        }
+    }
+
+    /// Balances this host's own connections with the socket programs, or else with NAT rules.
+    fn serve_local_clients(&mut self, desired: &DataPlane) {
+        let Some(kernel) = &mut self.kernel else { return };
         self.sockets.apply(&mut kernel.object, kernel.pins.as_ref(), &desired.clients);
         let needs_nat =
             self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
         self.own_clients.apply(desired, needs_nat);
-        Ok(changes)
     }
 
     /// The interfaces and how the programs are attached to them.
@@ -683,4 +683,24 @@ impl Driver {
         }
         qdiscs
     }
+}
+
+/// Ends the leases of the VIPs that are gone or no longer granted, and returns the lease indices of the changed VIPs.
+fn end_lost_leases(
+    map_sync: &mut MapSync,
+    fence: &Fence,
+    desired: &DataPlane,
+) -> Result<Vec<Placed>, DriverError> {
+    let mut changed_vips = map_sync.changed_vips(desired);
+    changed_vips.extend(fence.take_withdrawn());
+
+    for (vip, index) in map_sync.lost_leases(&changed_vips, desired) {
+        fence.give_up(&vip, index)?;
+    }
+
+    let leases = map_sync.assign_lease_indices(&changed_vips, desired)?;
+    for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
+        fence.give_up(vip, *index)?;
+    }
+    Ok(leases)
 }

@@ -71,27 +71,8 @@ impl Authority {
         let before = std::mem::replace(&mut self.snapshot, Arc::clone(snapshot));
         let now = Instant::now();
 
-        self.former_owners.retain(|_, owners| {
-            owners.retain(|(_, until)| now - *until < FORMER_OWNER_GRACE);
-            !owners.is_empty()
-        });
-        self.owned.retain(|_, since| now - *since < TAKEOVER_GRACE);
-
-        for Change { key: vip, .. } in before.vips.changes(&snapshot.vips) {
-            if let Some(owner) = before.owner(vip)
-                && snapshot.owner(vip) != Some(owner)
-            {
-                self.former_owners.entry(*vip).or_default().push((owner, now));
-            }
-
-            let was_owned = before.owns(vip);
-            let is_owned = snapshot.owns(vip);
-            if is_owned && !was_owned {
-                self.owned.insert(*vip, now);
-            } else if was_owned && !is_owned {
-                self.owned.remove(vip);
-            }
-        }
+        self.forget_expired(now);
+        self.observe_owners(&before, snapshot, now);
 
         for Change { key: port, new, .. } in before.frontends.changes(&snapshot.frontends) {
             if let Some(balanced) = new {
@@ -103,6 +84,34 @@ impl Authority {
         // Inserting many keys in order leaves the nodes of a B-tree half empty.
         if snapshot.frontends.len() > 2 * before.frontends.len() {
             pack(&mut self.frontends);
+        }
+    }
+
+    /// Forgets the changes of owner whose grace period is over.
+    fn forget_expired(&mut self, now: Instant) {
+        self.former_owners.retain(|_, owners| {
+            owners.retain(|(_, until)| now - *until < FORMER_OWNER_GRACE);
+            !owners.is_empty()
+        });
+        self.owned.retain(|_, since| now - *since < TAKEOVER_GRACE);
+    }
+
+    /// Records the former owners of the VIPs that have moved, and since when this host has owned its VIPs.
+    fn observe_owners(&mut self, before: &MapSnapshot, after: &MapSnapshot, now: Instant) {
+        for Change { key: vip, .. } in before.vips.changes(&after.vips) {
+            if let Some(owner) = before.owner(vip)
+                && after.owner(vip) != Some(owner)
+            {
+                self.former_owners.entry(*vip).or_default().push((owner, now));
+            }
+
+            let was_owned = before.owns(vip);
+            let is_owned = after.owns(vip);
+            if is_owned && !was_owned {
+                self.owned.insert(*vip, now);
+            } else if was_owned && !is_owned {
+                self.owned.remove(vip);
+            }
         }
     }
 

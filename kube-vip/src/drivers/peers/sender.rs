@@ -46,6 +46,30 @@ const INCOMPATIBLE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Interval at which active flows are resent to refresh their timestamps.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 
+/// The numbers of rate-limited records in a message.
+#[derive(Clone, Copy)]
+struct RecordCounts {
+    translations: usize,
+    strays: usize,
+}
+
+impl RecordCounts {
+    fn of(message: &Message) -> Self {
+        match message {
+            Message::Translations(records) => Self { translations: records.len(), strays: 0 },
+            Message::Strays(records) | Message::Relayed { sessions: records, .. } => {
+                Self { translations: 0, strays: records.len() }
+            }
+            _ => Self { translations: 0, strays: 0 },
+        }
+    }
+
+    /// How long the rate limits make the next message wait.
+    fn send_time(self) -> Duration {
+        EACH_TRANSLATION * self.translations as u32 + EACH_STRAY * self.strays as u32
+    }
+}
+
 /// Replicates to the peer `node` until the task is aborted. Without urgent records it starts after `delay`.
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, delay: Duration) {
     let pace = shared.pace.subscribe();
@@ -233,15 +257,8 @@ impl PeerSender {
         self.keepalives = if is_keepalive { self.keepalives.saturating_add(1) } else { 0 };
 
         sleep_until(self.earliest_send).await;
-        let (translations, strays) = match &message {
-            Message::Translations(records) => (records.len(), 0),
-            Message::Strays(records) | Message::Relayed { sessions: records, .. } => {
-                (0, records.len())
-            }
-            _ => (0, 0),
-        };
-        self.earliest_send =
-            Instant::now() + EACH_TRANSLATION * translations as u32 + EACH_STRAY * strays as u32;
+        let counts = RecordCounts::of(&message);
+        self.earliest_send = Instant::now() + counts.send_time();
 
         let post = self.shared.messenger().ok_or(RETRY_DELAY)?;
         let answer = post.send(self.node, message.encode(), RPC_TIMEOUT).await;
@@ -251,9 +268,20 @@ impl PeerSender {
             RETRY_DELAY
         })?;
 
-        match Response::decode(&answer) {
+        self.handle_answer(&message, &answer, counts)
+    }
+
+    /// Acts on the peer's answer to `message`. An error holds the delay before a full resync.
+    fn handle_answer(
+        &self,
+        message: &Message,
+        answer: &[u8],
+        counts: RecordCounts,
+    ) -> Result<(), Duration> {
+        match Response::decode(answer) {
             Some(Response { outcome: Outcome::Accepted, life }) => {
-                let is_new_agent = self.outbox.record_accepted(life, translations, strays);
+                let is_new_agent =
+                    self.outbox.record_accepted(life, counts.translations, counts.strays);
                 if is_new_agent {
                     self.queue_full_sync();
                 }

@@ -115,17 +115,7 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
 
     let now = Records::now();
     let local_sessions = shared.udp_sessions().update(&udp_flows, now);
-    let peers = shared.outboxes().len();
-    let tells_all =
-        peers <= MAX_PEERS_TO_TELL && peers * local_sessions.len() <= MAX_REPORTS_TO_ALL;
-    finder.witnesses = witnesses(shared);
-
-    let mut sessions_by_host = HashMap::<Symbol, Vec<Recorded>>::new();
-    for session in local_sessions {
-        for host in finder.possible_hosts(&session.flow, tells_all) {
-            sessions_by_host.entry(host).or_default().push(session);
-        }
-    }
+    let mut sessions_by_host = group_sessions(shared, &mut finder, local_sessions);
 
     for (name, outbox) in shared.outboxes().values() {
         let host = Symbol::from(name);
@@ -139,6 +129,25 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
         relay(shared, records, &mut finder)?;
     }
     Ok(())
+}
+
+/// Groups this host's UDP sessions by the peers that must be told of them.
+fn group_sessions(
+    shared: &Shared,
+    finder: &mut Finder<'_>,
+    sessions: Vec<Recorded>,
+) -> HashMap<Symbol, Vec<Recorded>> {
+    let peers = shared.outboxes().len();
+    let tells_all = peers <= MAX_PEERS_TO_TELL && peers * sessions.len() <= MAX_REPORTS_TO_ALL;
+    finder.witnesses = witnesses(shared);
+
+    let mut sessions_by_host = HashMap::<Symbol, Vec<Recorded>>::new();
+    for session in sessions {
+        for host in finder.possible_hosts(&session.flow, tells_all) {
+            sessions_by_host.entry(host).or_default().push(session);
+        }
+    }
+    sessions_by_host
 }
 
 fn witnesses(shared: &Shared) -> Vec<Symbol> {

@@ -90,29 +90,7 @@ impl Listener {
         shared: &[SocketAddr],
     ) -> io::Result<Self> {
         let shape = Shape::of(&selector.settings());
-        let has_range = shape.last_port.is_some();
-        let sockets_per_port = if has_range || budget::is_scarce() { 1 } else { threads.len() };
-
-        let mut sockets = Vec::new();
-        for port in address.port()..=shape.last_port.unwrap_or(address.port()) {
-            let address = SocketAddr::new(address.ip(), port);
-            let is_shared = shared.iter().any(|old| overlaps(*old, address));
-            let group = match inherited.remove(&address) {
-                Some(group) => group,
-                None => {
-                    match bind_group(address, sockets_per_port, shape.is_ipv6_only, is_shared) {
-                        Err(error) if has_range && error.kind() == io::ErrorKind::AddrInUse => {
-                            return Err(io::Error::new(
-                                error.kind(),
-                                format!("port {port} of its range is in use"),
-                            ));
-                        }
-                        group => group?,
-                    }
-                }
-            };
-            sockets.extend(group.into_iter().map(|socket| (address, socket)));
-        }
+        let sockets = shape.open_sockets(address, threads.len(), inherited, shared)?;
 
         let shared = Arc::new(Shared {
             selector: Mutex::new(Arc::clone(selector)),
@@ -208,6 +186,47 @@ impl Shape {
     fn of(settings: &Settings) -> Self {
         let options = &settings.options;
         Self { is_ipv6_only: options.is_ipv6_only, last_port: options.proxy.last_port }
+    }
+
+    /// The sockets for each port from that of `first` on, with their addresses. See [`Listener::start`] for `inherited`
+    /// and `shared`.
+    fn open_sockets(
+        &self,
+        first: SocketAddr,
+        thread_count: usize,
+        inherited: &mut Sockets,
+        shared: &[SocketAddr],
+    ) -> io::Result<Vec<(SocketAddr, Socket)>> {
+        let has_range = self.last_port.is_some();
+        let sockets_per_port = if has_range || budget::is_scarce() { 1 } else { thread_count };
+
+        let mut sockets = Vec::new();
+        for port in first.port()..=self.last_port.unwrap_or(first.port()) {
+            let address = SocketAddr::new(first.ip(), port);
+            let group = match inherited.remove(&address) {
+                Some(group) => group,
+                None => self.bind(address, sockets_per_port, shared)?,
+            };
+            sockets.extend(group.into_iter().map(|socket| (address, socket)));
+        }
+        Ok(sockets)
+    }
+
+    /// Binds `count` sockets to `address`. Within a range, the error names the port that is in use.
+    fn bind(
+        &self,
+        address: SocketAddr,
+        count: usize,
+        shared: &[SocketAddr],
+    ) -> io::Result<Vec<Socket>> {
+        let is_shared = shared.iter().any(|old| overlaps(*old, address));
+        match bind_group(address, count, self.is_ipv6_only, is_shared) {
+            Err(error) if self.last_port.is_some() && error.kind() == io::ErrorKind::AddrInUse => {
+                let port = address.port();
+                Err(io::Error::new(error.kind(), format!("port {port} of its range is in use")))
+            }
+            group => group,
+        }
     }
 }
 

@@ -140,6 +140,27 @@ pub struct SessionReport {
     pub obstacles: Vec<String>,
 }
 
+impl SessionReport {
+    /// The status before the first connection to `router`.
+    fn idle(router: &Router) -> Self {
+        let address = match router.address {
+            RouterAddress::Numbered(address) => Some(address),
+            RouterAddress::Unnumbered(_) => None,
+        };
+        Self {
+            router: router.address.to_string(),
+            address: (address, router.port),
+            remote_as: router.remote_as.filter(|number| *number != ANY_EXTERNAL_AS),
+            state: State::Idle,
+            since: Instant::now(),
+            error: None,
+            bfd: router.bfd.map(|_| bfd::State::Down),
+            announced: 0,
+            obstacles: Vec::new(),
+        }
+    }
+}
+
 /// Handle of a running router task.
 pub(super) struct Handle {
     pub(super) peering: Peering,
@@ -158,23 +179,7 @@ impl Handle {
         desired_routes: watch::Receiver<DesiredRoutes>,
         predecessor: Option<JoinHandle<()>>,
     ) -> Self {
-        let router = &peering.router;
-        let address = match router.address {
-            RouterAddress::Numbered(address) => Some(address),
-            RouterAddress::Unnumbered(_) => None,
-        };
-        let (reports, report) = watch::channel(SessionReport {
-            router: router.address.to_string(),
-            address: (address, router.port),
-            remote_as: router.remote_as.filter(|number| *number != ANY_EXTERNAL_AS),
-            state: State::Idle,
-            since: Instant::now(),
-            error: None,
-            bfd: router.bfd.map(|_| bfd::State::Down),
-            announced: 0,
-            obstacles: Vec::new(),
-        });
-
+        let (reports, report) = watch::channel(SessionReport::idle(&peering.router));
         let (shutdown_reason, stop_request) = watch::channel(None);
         let (arrivals, arrived) = mpsc::channel(1);
         let updates = watch::Sender::new(peering.clone());
@@ -245,6 +250,14 @@ struct Task {
     hold_down: Duration,
 }
 
+/// What one connection has seen of BFD.
+struct BfdProgress {
+    /// When the routes stop waiting for BFD to come up; `None` once they have.
+    deadline: Option<Instant>,
+    /// The monitor's count of path failures at the last check; `None` without a monitor.
+    failures: Option<u64>,
+}
+
 /// Why a connection ended.
 enum Outcome {
     Stopped(ShutdownReason),
@@ -263,6 +276,21 @@ async fn stop_requested(stop_request: &mut ShutdownReceiver) -> ShutdownReason {
     match stop_request.wait_for(Option::is_some).await.as_deref() {
         Ok(Some(reason)) => *reason,
         Ok(None) | Err(_) => ShutdownReason::Restart,
+    }
+}
+
+/// Queues the last messages of a session that this host stops.
+fn close_session(session: &mut Session, reason: ShutdownReason) {
+    match reason {
+        ShutdownReason::Shutdown => {
+            // The routes are withdrawn before the Cease.
+            session.offer(Offer::default());
+            session.tick(Instant::now().into_std());
+            session.close(Notification::SHUTDOWN);
+        }
+        ShutdownReason::Deconfigured => session.close(Notification::DECONFIGURED),
+        // Without a withdrawal or a Cease, the router keeps the routes.
+        ShutdownReason::Restart => {}
     }
 }
 
@@ -380,17 +408,8 @@ impl Task {
             shutdown_reason = stop_requested(stop_request) => Outcome::Stopped(shutdown_reason),
         };
 
-        // A shutdown withdraws the routes before the Cease. A restart sends neither, so the router keeps them.
-        match outcome {
-            Outcome::Stopped(ShutdownReason::Shutdown) => {
-                session.offer(Offer::default());
-                session.tick(Instant::now().into_std());
-                session.close(Notification::SHUTDOWN);
-            }
-            Outcome::Stopped(ShutdownReason::Deconfigured) => {
-                session.close(Notification::DECONFIGURED);
-            }
-            _ => {}
+        if let Outcome::Stopped(reason) = outcome {
+            close_session(&mut session, reason);
         }
 
         // Closing with unread input would send a reset, which may overtake the NOTIFICATION.
@@ -413,11 +432,10 @@ impl Task {
         let (mut reader, mut writer) = stream.split();
         let mut buffer = vec![0; 16 << 10];
         let mut next_check = Instant::now();
-        let mut bfd_failures = None;
         let mut needs_publish = true;
         let mut addresses = Tracker::new(local.ip());
         let mut routes = self.desired_routes.borrow_and_update().for_router(&self.peering.router);
-        let mut bfd_deadline = Some(Instant::now() + BFD_WAIT);
+        let mut bfd = BfdProgress { deadline: Some(Instant::now() + BFD_WAIT), failures: None };
 
         loop {
             let now = Instant::now();
@@ -433,27 +451,9 @@ impl Task {
             }
 
             session.set_next_hops(addresses.next_hops(&self.peering.router));
-            let is_stalled = (self.shared.is_stalled)();
-            // The routes are held back until BFD is up, or the wait for it is over.
-            bfd_deadline = bfd_deadline.filter(|deadline| now < *deadline && self.lacks_bfd());
-            let routes_change_at = match (bfd_deadline, &routes) {
-                (Some(deadline), _) => Some(deadline),
-                (None, Some(routes)) => routes.offer(session, is_stalled, now),
-                (None, None) => None,
-            };
-
-            let earlier_failures = bfd_failures;
-            bfd_failures = self.monitor.as_ref().map(|monitor| monitor.health().failures);
-            // Only a failure during this connection ends it.
-            let has_path_failed = earlier_failures.is_some() && earlier_failures < bfd_failures;
-            if has_path_failed {
-                session.close(Notification::BFD_DOWN);
-                return Outcome::Broken("BFD detected a path failure".to_owned());
-            }
-
-            session.tick(now.into_std());
-            if let Some(end) = session.end() {
-                return Outcome::Ended(end.clone());
+            let routes_change_at = self.offer_routes(session, routes.as_ref(), &mut bfd, now);
+            if let Some(outcome) = self.advance(session, &mut bfd, now) {
+                return outcome;
             }
 
             if needs_publish || session.state() != self.reports.borrow().state {
@@ -490,6 +490,42 @@ impl Task {
                 () = sleep_until(wake) => {}
             }
         }
+    }
+
+    /// Gives the session its routes once BFD is up or the wait for it is over, and returns when to call this again.
+    fn offer_routes(
+        &self,
+        session: &mut Session,
+        routes: Option<&RouterRoutes>,
+        bfd: &mut BfdProgress,
+        now: Instant,
+    ) -> Option<Instant> {
+        let is_stalled = (self.shared.is_stalled)();
+        bfd.deadline = bfd.deadline.filter(|deadline| now < *deadline && self.lacks_bfd());
+        if bfd.deadline.is_some() {
+            return bfd.deadline;
+        }
+        routes?.offer(session, is_stalled, now)
+    }
+
+    /// Checks the path with BFD and runs the session's timers. Returns the outcome if the session has ended.
+    fn advance(
+        &self,
+        session: &mut Session,
+        bfd: &mut BfdProgress,
+        now: Instant,
+    ) -> Option<Outcome> {
+        let earlier_failures = bfd.failures;
+        bfd.failures = self.monitor.as_ref().map(|monitor| monitor.health().failures);
+        // Only a failure during this connection ends it.
+        let has_path_failed = earlier_failures.is_some() && earlier_failures < bfd.failures;
+        if has_path_failed {
+            session.close(Notification::BFD_DOWN);
+            return Some(Outcome::Broken("BFD detected a path failure".to_owned()));
+        }
+
+        session.tick(now.into_std());
+        session.end().map(|end| Outcome::Ended(end.clone()))
     }
 
     fn settings(&self, local: SocketAddr) -> Settings {

@@ -85,25 +85,8 @@ impl Interfaces {
         let is_audit = !self.is_audited;
         self.bridge_ports.attach(&mut context, &ports, is_audit);
 
-        // Attach the primary uplink last: once it answers probes, peers forward packets on all links.
-        let local = desired.nodes.values().find(|node| node.local);
-        let primary_index = local.and_then(|node| node.hop4.as_ref()).map(|hop| hop.interface);
-        let (primary, others): (Vec<_>, Vec<_>) =
-            wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == primary_index);
-        for (name, (uplink, role)) in others.into_iter().chain(primary) {
-            self.attach(&mut context, name, uplink, *role);
-        }
-
-        // If an interface has just fallen back to TC, the others follow.
-        if self.fallback.is_none()
-            && let Some(fallback) = self.find_fallback()
-        {
-            self.fallback = Some(fallback);
-            self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
-            for (name, (uplink, role)) in &wanted {
-                self.attach(&mut context, name, uplink, *role);
-            }
-        }
+        self.attach_all(&mut context, desired, &wanted);
+        self.follow_fallback(&mut context, desired, &wanted);
 
         if is_audit
             && !self.uses_xdp()
@@ -117,6 +100,41 @@ impl Interfaces {
 
         self.is_audited = true;
         Ok(())
+    }
+
+    /// Attaches to the `wanted` interfaces, and to the primary uplink last: once that answers probes, peers forward
+    /// packets on all links.
+    fn attach_all(
+        &mut self,
+        context: &mut AttachContext<'_>,
+        desired: &DataPlane,
+        wanted: &BTreeMap<&String, (&Uplink, Role)>,
+    ) {
+        let local = desired.nodes.values().find(|node| node.local);
+        let primary_index = local.and_then(|node| node.hop4.as_ref()).map(|hop| hop.interface);
+        let (primary, others): (Vec<_>, Vec<_>) =
+            wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == primary_index);
+        for (name, (uplink, role)) in others.into_iter().chain(primary) {
+            self.attach(context, name, uplink, *role);
+        }
+    }
+
+    /// If an interface has just fallen back to TC, moves the others there too.
+    fn follow_fallback(
+        &mut self,
+        context: &mut AttachContext<'_>,
+        desired: &DataPlane,
+        wanted: &BTreeMap<&String, (&Uplink, Role)>,
+    ) {
+        if self.fallback.is_none()
+            && let Some(fallback) = self.find_fallback()
+        {
+            self.fallback = Some(fallback);
+            self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
+            for (name, (uplink, role)) in wanted {
+                self.attach(context, name, uplink, *role);
+            }
+        }
     }
 
     /// The first interface that uses TC instead of XDP, and why.

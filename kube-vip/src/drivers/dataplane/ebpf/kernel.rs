@@ -57,17 +57,10 @@ impl Kernel {
         let mut limits = Limits { ipv6, ..limits.clone() };
         let tag = tag(instance);
 
-        let mut inheritance = Inheritance::Nothing;
-        if preloaded.is_none()
-            && let Some(existing_pins) = &pins
-        {
-            inheritance = inherit(existing_pins, &limits, hook, tag)?;
-            if let Err(error) = existing_pins.create() {
-                warn!(%error, "failed to create the pin directory; the data plane stops when the agent exits");
-                pins = None;
-            }
-        }
-
+        let inheritance = match preloaded {
+            Some(_) => Inheritance::Nothing,
+            None => prepare_pins(&mut pins, &limits, hook, tag)?,
+        };
         let started_empty = matches!(inheritance, Inheritance::Nothing);
         let mut object = match inheritance {
             Inheritance::Migrated(object) => *object,
@@ -93,11 +86,7 @@ impl Kernel {
             map_sync.recover(&object.maps);
         }
 
-        let closed = ClosedPort::take()
-            .inspect_err(
-                |error| warn!(%error, "failed to reserve the closed port used for TCP resets"),
-            )
-            .ok();
+        let closed = reserve_closed_port();
         let monitor = watch_flow_tables(&mut object, pins.as_ref(), &mut limits)?;
 
         let mut kernel = Self {
@@ -176,6 +165,23 @@ fn secure_pins(instance: &str) -> Option<Pins> {
     Some(pins)
 }
 
+/// Inherits what a previous agent has pinned, and creates the pin directory. Clears `pins` if creating it fails.
+fn prepare_pins(
+    pins: &mut Option<Pins>,
+    limits: &Limits,
+    hook: Hook,
+    tag: u32,
+) -> Result<Inheritance, LoadError> {
+    let Some(directory) = pins.as_ref() else { return Ok(Inheritance::Nothing) };
+    let inheritance = inherit(directory, limits, hook, tag)?;
+
+    if let Err(error) = directory.create() {
+        warn!(%error, "failed to create the pin directory; the data plane stops when the agent exits");
+        *pins = None;
+    }
+    Ok(inheritance)
+}
+
 /// Keeps the data plane that a previous agent has left, migrates it, or else removes it.
 fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inheritance, LoadError> {
     if let Err(error) = FlowTables::recover(pins.maps()) {
@@ -227,6 +233,13 @@ fn load(
         publish_xdp_program(&mut object, std::slice::from_ref(pins.maps()), pins);
     }
     Ok(object)
+}
+
+/// Reserves a port on which nothing listens, and logs a failure.
+fn reserve_closed_port() -> Option<ClosedPort> {
+    ClosedPort::take()
+        .inspect_err(|error| warn!(%error, "failed to reserve the closed port used for TCP resets"))
+        .ok()
 }
 
 /// Starts the thread that resizes the flow tables. If that fails, they get their full size at once.

@@ -483,7 +483,14 @@ impl<'n> Version<'n> {
 
     /// Adds the base chains, which connect the table to the netfilter hooks.
     fn add_base_chains(&self, batch: &mut Batch) {
-        use Expression::{Compare, Do, In, Map, Mask, Masquerade, Packet, Track};
+        self.add_translation_chains(batch);
+        self.add_masquerade_chain(batch);
+        self.add_drop_chain(batch);
+    }
+
+    /// Adds the chains that lead arriving and local connections to the rules of their VIP.
+    fn add_translation_chains(&self, batch: &mut Batch) {
+        use Expression::{Map, Packet};
 
         // Look up the destination address in the IP header among the held addresses.
         let (offset, length) = if self.v4 { (16, 4) } else { (24, 16) };
@@ -492,8 +499,12 @@ impl<'n> Version<'n> {
             let rule = [Packet { offset, length, to: One }, Map(One, held_map(self.v4))];
             batch.add_rule(self.table, chain, &[UNLESS_EXPIRED, rule].concat());
         }
+    }
 
-        // Masquerade the connections to a VIP whose backend is on another host, so that replies return here.
+    /// Masquerades the connections to a VIP whose backend is on another host, so that replies return here.
+    fn add_masquerade_chain(&self, batch: &mut Batch) {
+        use Expression::{In, Masquerade, Track};
+
         let target = if self.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
         batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
         let was_for_vip =
@@ -504,8 +515,12 @@ impl<'n> Version<'n> {
             "leaving",
             &[&was_for_vip, &destination(self.v4)[..], &masquerade_if_remote].concat(),
         );
+    }
 
-        // Drop new connections that still have a frontend's address, because they have bypassed DNAT.
+    /// Drops new connections that still have a frontend's address, because they have bypassed DNAT.
+    fn add_drop_chain(&self, batch: &mut Batch) {
+        use Expression::{Compare, Do, In, Mask, Track};
+
         let new = NEW.to_ne_bytes();
         let is_new = [
             Track(ConntrackKey::State, One),

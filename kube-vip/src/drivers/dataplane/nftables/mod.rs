@@ -124,6 +124,26 @@ impl State {
         Some(ended)
     }
 
+    /// Copies what is to be written, and marks it as in flight. On a retry, `writer` forgets the rules that the kernel
+    /// has rejected.
+    fn take_request(&mut self, writer: &mut Writer) -> WriteRequest {
+        self.urgent = false;
+        let request = WriteRequest {
+            spec: self.spec.clone(),
+            terms: self.terms.clone(),
+            balanced: self.balanced.clone(),
+            ended: self.only_ended(),
+            change_number: self.changes,
+            closing: self.closing,
+        };
+
+        if std::mem::take(&mut self.retry_balancer) {
+            writer.refused = None;
+        }
+        self.mark_sent();
+        request
+    }
+
     /// Marks the requested leases as in flight, keeping the later deadline of each.
     fn mark_sent(&mut self) {
         for (index, lease) in &self.terms {
@@ -152,6 +172,36 @@ impl State {
             None => io::ErrorKind::Other,
         };
         self.failure = Some(Failure(kind, error.to_string()));
+    }
+}
+
+/// The part of [`State`] that one write applies.
+struct WriteRequest {
+    spec: FenceSpec,
+    terms: Terms,
+    balanced: Option<Arc<BalancerSpec>>,
+    /// See [`State::only_ended`].
+    ended: Option<Vec<u32>>,
+    /// The number of requested changes that this covers.
+    change_number: u64,
+    closing: bool,
+}
+
+impl WriteRequest {
+    /// Applies the request. A full write sets `wall_offset` to the wall clock's present offset from boot time.
+    fn write(&self, writer: &mut Writer, wall_offset: &mut u64) -> Result<(), NetfilterError> {
+        if self.closing {
+            return writer.remove();
+        }
+        // Ending leases alone needs only a small transaction. If that fails, everything is written.
+        if let Some(ended) = &self.ended
+            && writer.end(&self.spec, ended)
+        {
+            return Ok(());
+        }
+
+        *wall_offset = ClockReading::now().wall_offset();
+        writer.write(&self.spec, self.balanced.as_ref(), &self.terms)
     }
 }
 
@@ -369,43 +419,23 @@ fn run(mut writer: Writer, shared: &Shared) {
         }
 
         // Copy the request, so that the lock is free while the kernel works.
-        state.urgent = false;
-        let spec = state.spec.clone();
-        let terms = state.terms.clone();
-        let balanced = state.balanced.clone();
-        let ended = state.only_ended();
-        if std::mem::take(&mut state.retry_balancer) {
-            writer.refused = None;
-        }
-        let change_number = state.changes;
-        let closing = state.closing;
-        state.mark_sent();
+        let request = state.take_request(&mut writer);
         drop(state);
 
-        // Ending leases alone needs only a small transaction. If that fails, everything is written.
-        let result = if closing {
-            writer.remove()
-        } else if let Some(ended) = ended
-            && writer.end(&spec, &ended)
-        {
-            Ok(())
-        } else {
-            wall_offset = ClockReading::now().wall_offset();
-            writer.write(&spec, balanced.as_ref(), &terms)
-        };
+        let result = request.write(&mut writer, &mut wall_offset);
 
         let mut state = shared.lock();
         state.unbalanced = writer.refused.as_ref().map(|(_, reason)| reason.clone());
-        state.tried = change_number;
+        state.tried = request.change_number;
         match result {
-            Ok(()) if closing => state.record_success(Terms::new()),
-            Ok(()) => state.record_success(terms),
+            Ok(()) if request.closing => state.record_success(Terms::new()),
+            Ok(()) => state.record_success(request.terms),
             Err(error) => state.record_failure(&error),
         }
         state.fence_hook = writer.built.as_ref().map(|(_, options)| options.fence_hook);
 
         shared.done.notify_all();
-        if closing {
+        if request.closing {
             return;
         }
     }

@@ -87,8 +87,20 @@ impl Writer {
         // Use a separate transaction, so that rejected load balancing rules cannot break the fence.
         self.balanced = None;
         let Some(wanted) = balanced else { return Ok(()) };
+        self.replace_balancer(spec, wanted, terms, now);
+        Ok(())
+    }
+
+    /// Writes the load balancing rules alone, and records them in `balanced`, or in `refused` if that fails.
+    fn replace_balancer(
+        &mut self,
+        spec: &FenceSpec,
+        wanted: &Arc<BalancerSpec>,
+        terms: &Terms,
+        now: ClockReading,
+    ) {
         let mut batch = Batch::new();
-        self.add_balancer(&mut batch, spec, balanced, terms, now);
+        self.add_balancer(&mut batch, spec, Some(wanted), terms, now);
 
         let mut result = self.filter.change(batch);
         if result.as_ref().is_err_and(|error| error.errno() == Some(libc::EMSGSIZE)) {
@@ -98,7 +110,6 @@ impl Writer {
             Ok(()) => self.balanced = Some(Arc::clone(wanted)),
             Err(error) => self.refused = Some((Arc::clone(wanted), self.explain(&error))),
         }
-        Ok(())
     }
 
     /// Writes rules that exceed the socket's buffer in several transactions. A copy balances while the tables are

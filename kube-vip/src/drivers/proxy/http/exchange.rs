@@ -12,6 +12,7 @@ use http_body_util::{Either, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
+use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Version};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -24,7 +25,7 @@ use crate::drivers::proxy::access_log::{End, Record};
 use crate::drivers::proxy::attempts::Attempts;
 use crate::drivers::proxy::listener::Session;
 use crate::drivers::proxy::lock;
-use crate::drivers::proxy::selector::Assignment;
+use crate::drivers::proxy::selector::{Assignment, Server};
 use crate::drivers::proxy::settings::{Mode, Settings};
 use crate::drivers::proxy::timer::poll_deadline;
 use crate::linux::tcp;
@@ -69,6 +70,9 @@ pub(super) enum ProxyError {
 
 /// A backend's response, and what stays in use until its end.
 type Forwarded = (Response<Incoming>, Connection, Assignment);
+
+/// Why sending has failed, and the request if none of it was sent.
+type SendFailure = (ProxyError, Option<Request<RequestBody>>);
 
 impl ProxyError {
     fn status(&self, mode: Mode) -> StatusCode {
@@ -240,11 +244,21 @@ impl Exchange {
             response.headers_mut().remove(header::CONTENT_LENGTH);
         }
 
-        // A tunnel takes over the record and the assignment; otherwise the response's body keeps them.
+        let tunnel_client = client_upgrade.filter(|_| is_tunnel);
+        Ok(self.client_response((response, connection, assignment), tunnel_client, record_slot))
+    }
+
+    /// Wraps a backend's response for the client. With `tunnel_client`, a new tunnel takes over the record and the
+    /// assignment; otherwise the response's body keeps them.
+    fn client_response(
+        &self,
+        (mut response, connection, assignment): Forwarded,
+        tunnel_client: Option<OnUpgrade>,
+        record_slot: &mut Option<Record>,
+    ) -> Response<ResponseBody> {
         let mut upstream = Some((connection, assignment));
-        if is_tunnel
-            && let (Some(client), Some(record), Some((_, assignment))) =
-                (client_upgrade, record_slot.take(), upstream.take())
+        if let Some(client) = tunnel_client
+            && let (Some(record), Some((_, assignment))) = (record_slot.take(), upstream.take())
         {
             let server = hyper::upgrade::on(&mut response);
             let activity = self.activity.clone();
@@ -253,8 +267,8 @@ impl Exchange {
         }
 
         let record = record_slot.take();
-        Ok(response
-            .map(|body| ResponseBody::new(Content::Left(body), &self.activity, record, upstream)))
+        response
+            .map(|body| ResponseBody::new(Content::Left(body), &self.activity, record, upstream))
     }
 
     /// Adapts a request's headers for the backend, and notes whether it logs in the connection. `protocol` is the
@@ -291,25 +305,14 @@ impl Exchange {
         record: &mut Record,
     ) -> Result<Forwarded, ProxyError> {
         let repeatable = (parts.method.is_safe() && body.is_end_stream()).then(|| parts.clone());
-        let wants_tunnel =
-            parts.method == Method::CONNECT || parts.headers.contains_key(header::UPGRADE);
+        let mut origin = self.first_origin(&parts, settings.mode);
         let mut request = Request::from_parts(parts, body);
-
-        // An idle connection's server may be gone. A client expects that only of a connection that it has used.
-        let is_gateway = settings.mode == Mode::Gateway;
-        let mut origin = if wants_tunnel {
-            Origin::NewForTunnel
-        } else if is_gateway || self.has_answered.load(Ordering::Relaxed) {
-            Origin::IdleOrNew
-        } else {
-            Origin::New
-        };
         let mut attempts = Attempts::new(&self.session, settings);
 
         loop {
             let (mut connection, assignment) =
                 self.connect(&mut attempts, origin, settings, record).await?;
-            if is_gateway {
+            if settings.mode == Mode::Gateway {
                 gateway::address_to(&mut request, &connection.server.target)?;
             }
 
@@ -317,17 +320,8 @@ impl Exchange {
             let may_leave = connection.is_reused
                 && repeatable.is_some()
                 && !self.is_bound.load(Ordering::Relaxed);
-            let socket = connection.socket;
             let server = Arc::clone(&connection.server);
-            let server_silent = async {
-                unacknowledged(socket, settings).await;
-
-                // With no other server to try, a lost packet is no reason to give up.
-                if !attempts.would_leave(&server) && !server.is_silent() {
-                    pending::<()>().await;
-                }
-            };
-
+            let server_silent = silence(connection.socket, &server, &attempts, settings);
             let sent = tokio::select! {
                 biased;
                 sent = self.send(&mut connection, request, settings) => sent,
@@ -340,15 +334,8 @@ impl Exchange {
             drop(assignment);
 
             let is_silent = matches!(error, ProxyError::Unreachable(_));
-            let is_stale = connection.is_reused && matches!(error, ProxyError::Broken);
-            request = match (unsent, &repeatable) {
-                (Some(unsent), _) => unsent,
-                (None, Some(parts)) if is_stale || is_silent => {
-                    Request::from_parts(parts.clone(), RequestBody::EMPTY)
-                }
-                (None, _) if is_stale && !is_gateway => return Err(ProxyError::Stale),
-                (None, _) => return Err(error),
-            };
+            request =
+                request_to_retry((error, unsent), repeatable.as_ref(), &connection, settings.mode)?;
 
             // Other idle connections may be just as dead.
             if origin == Origin::IdleOrNew {
@@ -359,6 +346,20 @@ impl Exchange {
                 let end = if is_silent { End::ConnectTimeout } else { End::ConnectFailed };
                 Box::pin(attempts.prepare_retry(server, end, Instant::now())).await?;
             }
+        }
+    }
+
+    /// Whether a request's first attempt may use an idle connection, or needs a new one.
+    fn first_origin(&self, parts: &Parts, mode: Mode) -> Origin {
+        if parts.method == Method::CONNECT || parts.headers.contains_key(header::UPGRADE) {
+            return Origin::NewForTunnel;
+        }
+
+        // An idle connection's server may be gone. A client expects that only of a connection that it has used.
+        if mode == Mode::Gateway || self.has_answered.load(Ordering::Relaxed) {
+            Origin::IdleOrNew
+        } else {
+            Origin::New
         }
     }
 
@@ -401,7 +402,7 @@ impl Exchange {
         connection: &mut Connection,
         request: Request<RequestBody>,
         settings: &Settings,
-    ) -> Result<Response<Incoming>, (ProxyError, Option<Request<RequestBody>>)> {
+    ) -> Result<Response<Incoming>, SendFailure> {
         let answer = tokio::select! {
             biased;
             answer = connection.sender.try_send_request(request) => answer,
@@ -438,10 +439,39 @@ impl Exchange {
     }
 }
 
-/// Completes if the server has not acknowledged the request within the connect timeout.
-async fn unacknowledged(socket: RawFd, settings: &Settings) {
+/// The request to send again after a failure on `connection`, or else the error to report. `repeatable` is the head of
+/// a request that is safe to send twice.
+fn request_to_retry(
+    (error, unsent): SendFailure,
+    repeatable: Option<&Parts>,
+    connection: &Connection,
+    mode: Mode,
+) -> Result<Request<RequestBody>, ProxyError> {
+    let is_silent = matches!(error, ProxyError::Unreachable(_));
+    let is_stale = connection.is_reused && matches!(error, ProxyError::Broken);
+    match (unsent, repeatable) {
+        (Some(unsent), _) => Ok(unsent),
+        (None, Some(parts)) if is_stale || is_silent => {
+            Ok(Request::from_parts(parts.clone(), RequestBody::EMPTY))
+        }
+        (None, _) if is_stale && mode != Mode::Gateway => Err(ProxyError::Stale),
+        (None, _) => Err(error),
+    }
+}
+
+/// Completes if the server has not acknowledged the request within the connect timeout, and should be given up.
+async fn silence(
+    socket: RawFd,
+    server: &Arc<Server>,
+    attempts: &Attempts<'_>,
+    settings: &Settings,
+) {
     sleep(settings.connect_timeout()).await;
-    if !tcp::awaits_acknowledgement(socket) {
+
+    // With no other server to try, a lost packet is no reason to give up.
+    let gives_up =
+        tcp::awaits_acknowledgement(socket) && (attempts.would_leave(server) || server.is_silent());
+    if !gives_up {
         pending::<()>().await;
     }
 }

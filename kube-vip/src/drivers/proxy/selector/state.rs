@@ -43,6 +43,41 @@ pub(super) struct Waiter {
     pub(super) sender: oneshot::Sender<Assignment>,
 }
 
+/// The backends that one client may get.
+struct Eligible<'a> {
+    /// The client's previous backend, if it is still usable.
+    previous: Option<&'a mut Backend>,
+    /// The other backends that take new clients.
+    candidates: Vec<&'a mut Backend>,
+    /// A further backend awaits its first check.
+    has_pending: bool,
+}
+
+impl<'a> Eligible<'a> {
+    fn among(
+        backends: &'a mut [Backend],
+        previous_id: Option<ServerId>,
+        avoided: &[Arc<Server>],
+        settings: &Settings,
+    ) -> Self {
+        let is_single = settings.options.algorithm == Algorithm::Single;
+        let mut eligible = Self { previous: None, candidates: Vec::new(), has_pending: false };
+
+        for backend in backends.iter_mut().filter(|backend| !is_avoided(backend, avoided)) {
+            let keeps_client = backend.keeps_clients && !backend.is_revoked && !is_single;
+            let is_previous = Some(backend.id) == previous_id && eligible.previous.is_none();
+            if is_previous && (backend.share > 0 || keeps_client) {
+                eligible.previous = Some(backend);
+            } else if backend.share > 0 {
+                eligible.candidates.push(backend);
+            } else {
+                eligible.has_pending |= backend.is_pending;
+            }
+        }
+        eligible
+    }
+}
+
 pub(super) fn is_candidate(backend: &Backend, avoided: &[Arc<Server>]) -> bool {
     backend.share > 0 && !is_avoided(backend, avoided)
 }
@@ -128,22 +163,8 @@ impl State {
             None => None,
         };
 
-        let mut previous = None;
-        let mut candidates = Vec::new();
-        let mut has_pending = false;
-        for backend in self.backends.iter_mut().filter(|backend| !is_avoided(backend, avoided)) {
-            let keeps_client = backend.keeps_clients && !backend.is_revoked && !is_single;
-            if Some(backend.id) == previous_id
-                && previous.is_none()
-                && (backend.share > 0 || keeps_client)
-            {
-                previous = Some(backend);
-            } else if backend.share > 0 {
-                candidates.push(backend);
-            } else {
-                has_pending |= backend.is_pending;
-            }
-        }
+        let Eligible { previous, candidates, has_pending } =
+            Eligible::among(&mut self.backends, previous_id, avoided, settings);
         if previous.is_none() && candidates.is_empty() {
             // A backend that awaits its first check is worth queueing for.
             return if has_pending { Choice::Full(None) } else { Choice::Nobody };

@@ -294,14 +294,7 @@ impl FlowTables {
             stored: stored.saturating_add(incoming),
             recent: self.recent_flows(group, load)?.saturating_add(incoming),
         };
-        let mut growing = Vec::new();
-        for table in tables {
-            let flows = demand.of(group, table.spec, table.capacity());
-            let size = sizes::entries(group, table.spec, &limits, flows);
-            if table.max_entries() < size {
-                growing.push((table, size));
-            }
-        }
+        let growing = self.tables_to_grow(group, demand, &limits);
 
         // The budget is renewed as soon as the new maps take flows, before the slow copy. A resize that has begun must
         // finish even after an error.
@@ -322,6 +315,24 @@ impl FlowTables {
             self.renew_cache(stored);
         }
         Ok(demand.total())
+    }
+
+    /// The tables of `group` that are too small for `demand`, each with the number of entries that it needs.
+    fn tables_to_grow(
+        &self,
+        group: Group,
+        demand: Demand,
+        limits: &Limits,
+    ) -> Vec<(&FlowTable, u32)> {
+        let mut growing = Vec::new();
+        for table in self.of(group) {
+            let flows = demand.of(group, table.spec, table.capacity());
+            let size = sizes::entries(group, table.spec, limits, flows);
+            if table.max_entries() < size {
+                growing.push((table, size));
+            }
+        }
+        growing
     }
 
     fn renew_cache(&self, flows: u32) {

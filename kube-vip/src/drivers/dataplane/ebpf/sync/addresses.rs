@@ -76,6 +76,23 @@ impl VipInputs {
     }
 }
 
+/// How much of `VIPS` an update covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// Only the changed addresses are compared with their entries.
+    Incremental,
+    /// All addresses are compared with their entries.
+    Full,
+    /// All entries are written, even if they seem unchanged.
+    Rewrite,
+}
+
+/// Pending changes to `VIPS`.
+struct VipChanges {
+    updates: BTreeMap<IpAddr, Vip>,
+    unwanted: Vec<IpAddr>,
+}
+
 /// Marks an entry whose state is unknown after a failed batch. It differs from every desired value.
 const UNKNOWN_ENTRY: Vip = Vip { flags: u32::MAX, lease: NO_LEASE, owner: ANYONE };
 
@@ -108,31 +125,15 @@ impl MapSync {
         self.nat_sources.extend(nat_sources(desired));
 
         let inputs = self.vip_inputs(desired);
-        // Programs that considered the agent dead have cleared `FILTER` and marked entries of `VIPS`, so all entries
-        // are rewritten.
-        let has_yielded = self.has_lost_filters(maps);
-        let is_incremental = !has_yielded
-            && self.applied_vips.as_ref().is_some_and(|old| old.equals_apart_from_vips(&inputs));
+        let scope = self.vip_scope(maps, &inputs);
+        let is_incremental = scope == Scope::Incremental;
         let addresses = if is_incremental {
             distinct_addresses(changed, &newly_served)
         } else {
             let all = self.vips.keys().chain(desired.vips.keys()).chain(&inputs.own);
             distinct_addresses(all, &self.served)
         };
-
-        let mut updates = Vec::new();
-        let mut unwanted = Vec::new();
-        for address in addresses {
-            let current = self.vips.get(&address);
-            match self.vip_entry(address, &inputs) {
-                Some(entry) if has_yielded || current != Some(&entry) => {
-                    updates.push((address, entry));
-                }
-                None if current.is_some() => unwanted.push(address),
-                _ => {}
-            }
-        }
-        let updates = BTreeMap::from_iter(updates);
+        let VipChanges { updates, unwanted } = self.vip_changes(addresses, &inputs, scope);
 
         let (planned, removed): (Vec<IpAddr>, Vec<IpAddr>) =
             changed.iter().partition(|address| desired.vips.contains_key(address));
@@ -148,6 +149,35 @@ impl MapSync {
         self.applied_vips = Some(inputs);
         let written = self.write_vips(maps, updates)?;
         Ok((written, unwanted))
+    }
+
+    /// How much of `VIPS` must be examined to apply `inputs`.
+    fn vip_scope(&self, maps: &Maps, inputs: &VipInputs) -> Scope {
+        // Programs that considered the agent dead have cleared `FILTER` and marked entries of `VIPS`.
+        if self.has_lost_filters(maps) {
+            Scope::Rewrite
+        } else if self.applied_vips.as_ref().is_some_and(|old| old.equals_apart_from_vips(inputs)) {
+            Scope::Incremental
+        } else {
+            Scope::Full
+        }
+    }
+
+    /// Compares the entries that `addresses` should have with the current ones.
+    fn vip_changes(&self, addresses: Vec<IpAddr>, inputs: &VipInputs, scope: Scope) -> VipChanges {
+        let mut updates = Vec::new();
+        let mut unwanted = Vec::new();
+        for address in addresses {
+            let current = self.vips.get(&address);
+            match self.vip_entry(address, inputs) {
+                Some(entry) if scope == Scope::Rewrite || current != Some(&entry) => {
+                    updates.push((address, entry));
+                }
+                None if current.is_some() => unwanted.push(address),
+                _ => {}
+            }
+        }
+        VipChanges { updates: BTreeMap::from_iter(updates), unwanted }
     }
 
     /// Shows the egress program the service proxy's replies, which confirm the flows that a peer has returned.

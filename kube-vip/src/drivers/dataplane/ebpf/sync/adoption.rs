@@ -67,10 +67,7 @@ impl Adoption {
         self.last_owned = if is_starting { last_owned.clone() } else { LastOwned::default() };
 
         let now = Instant::now();
-        if self.period_start.is_none_or(|start| now > start + BUDGET_PERIOD) {
-            self.period_start = Some(now);
-            self.spent = Duration::ZERO;
-        }
+        self.renew_budget(now);
 
         // A port is likely to have connections if it predates this agent, or returns. Other UDP ports are skipped,
         // because their conntrack entries may lead to a deleted Service's Pods.
@@ -88,6 +85,14 @@ impl Adoption {
             self.spent += now.elapsed();
         }
         Ok(())
+    }
+
+    /// Resets the time spent on reading conntrack if a new [`BUDGET_PERIOD`] has begun.
+    fn renew_budget(&mut self, now: Instant) {
+        if self.period_start.is_none_or(|start| now > start + BUDGET_PERIOD) {
+            self.period_start = Some(now);
+            self.spent = Duration::ZERO;
+        }
     }
 
     /// Adopts the connections that began before the programs had the new ports. To be called once they are attached.

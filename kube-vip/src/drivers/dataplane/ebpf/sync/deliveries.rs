@@ -45,6 +45,14 @@ impl Deliveries {
         self.tables.as_ref()?.ports().get(port)
     }
 
+    /// The targets of the present rules for `port`, together with the `wanted` ones.
+    fn merged_targets(&self, port: &TransportAddr, wanted: &Targets) -> Targets {
+        let mut merged = self.targets(port).cloned().unwrap_or_default();
+        merged.backends.extend(&wanted.backends);
+        merged.needs_mark |= wanted.needs_mark;
+        merged
+    }
+
     /// The frontends that must be written even if their plan is unchanged. Clears `is_outdated`.
     pub(super) fn take_outdated(&mut self, desired: &DataPlane) -> BTreeSet<TransportAddr> {
         let was_outdated = std::mem::take(&mut self.is_outdated);
@@ -121,10 +129,7 @@ impl MapSync {
                     .is_some_and(|balancer| delivery.needs_proxy_mark(balancer)),
             };
 
-            let mut old_and_new = deliveries.targets(port).cloned().unwrap_or_default();
-            old_and_new.backends.extend(&wanted.backends);
-            old_and_new.needs_mark |= wanted.needs_mark;
-            additions.push((*port, Some(old_and_new)));
+            additions.push((*port, Some(deliveries.merged_targets(port, &wanted))));
             removals.push((*port, Some(wanted)));
         }
 

@@ -129,26 +129,35 @@ impl MapSync {
         // Until all tables are replaced, histories may name both the old and the new hosts.
         self.remembered.extend(kept);
 
+        let count = self.rebuild_tables(maps, &specs, &inputs)?;
+        self.remembered.clone_from(kept);
+        self.absent_nodes = absent;
+        self.hosts_ahead = ahead;
+        Ok(count)
+    }
+
+    /// Replaces the outdated tables among `specs`, and returns their number.
+    fn rebuild_tables(
+        &mut self,
+        maps: &Maps,
+        specs: &[(TransportAddr, Arc<TableSpec>)],
+        inputs: &HistoryInputs<'_>,
+    ) -> Result<usize, SyncError> {
         let mut requests = Vec::with_capacity(specs.len());
-        for (port, spec) in &specs {
+        for (port, spec) in specs {
             let id = self.frontends.get_or_take(&(*port, spec.size), "frontends")?;
             requests.push(TableRequest { port: *port, id, spec });
         }
 
         let mut installed = Vec::new();
-        let result = self.replace_tables(maps, &requests, &inputs, &mut installed);
+        let result = self.replace_tables(maps, &requests, inputs, &mut installed);
         // Record the installed tables even if a later batch has failed.
         let count = installed.len();
         for (id, spec) in installed {
             self.leftover_tables.remove(&id);
             self.specs.insert(id, spec);
         }
-        result?;
-
-        self.remembered.clone_from(kept);
-        self.absent_nodes = absent;
-        self.hosts_ahead = ahead;
-        Ok(count)
+        result.map(|()| count)
     }
 
     /// The frontends whose table size or hash has changed, each with the id and size of its present table.
@@ -282,11 +291,7 @@ impl MapSync {
         inputs: &HistoryInputs<'_>,
     ) -> Result<Option<BuiltTable>, SyncError> {
         let TableRequest { port, id, spec } = *request;
-        let lacks_host_ahead =
-            inputs.has_new_host_ahead && self.searches_hosts_ahead(request, inputs);
-        let is_unchanged = !lacks_host_ahead
-            && !inputs.rehashed.contains_key(&port)
-            && self.specs.get(&id) == Some(spec);
+        let is_unchanged = self.is_table_unchanged(request, inputs);
         if is_unchanged && inputs.all_kept {
             return Ok(None);
         }
@@ -322,6 +327,15 @@ impl MapSync {
             self.create_table_map(id, spec.size, &table.lines(&pasts, changed_at))?
         };
         Ok(Some(BuiltTable { id, spec: Arc::clone(spec), storage }))
+    }
+
+    /// Whether the installed table is the requested one, apart from hosts that must leave its histories.
+    fn is_table_unchanged(&self, request: &TableRequest<'_>, inputs: &HistoryInputs<'_>) -> bool {
+        let lacks_host_ahead =
+            inputs.has_new_host_ahead && self.searches_hosts_ahead(request, inputs);
+        !lacks_host_ahead
+            && !inputs.rehashed.contains_key(&request.port)
+            && self.specs.get(&request.id) == Some(request.spec)
     }
 
     /// Whether this host would itself reset a port's connections to the Pods that it has missed. It forwards the

@@ -63,6 +63,7 @@ use self::drains::Drains;
 use self::far_nodes::FarNodes;
 pub(super) use self::frontends::{key as frontend_key, port as frontend_port};
 use self::inherited_hops::InheritedHops;
+pub(crate) use self::leases::Placed;
 use self::proxy_sessions::ProxyPods;
 use self::unrouted::Unrouted;
 use super::counters::TrafficReader;
@@ -430,22 +431,9 @@ impl MapSync {
         let old_deliveries = self.add_deliveries(&delta, &specs);
         let leaving_fast_path = self.udp_ports_leaving_fast_path(&delta);
 
-        let changed = delta.changed.iter().map(|(port, _)| *port);
-        let new_ports = changed.filter(|port| !self.ports.contains_key(port));
-        let last_owned = &self.open_flows.last_owned;
-        self.adoption.begin(
-            &maps.flow_tables,
-            desired,
-            new_ports,
-            &self.deleted_ports,
-            last_owned,
-        )?;
-
+        self.adopt_new_ports(maps, desired, &delta)?;
         self.sweep_former_backends(maps, desired, closed_port);
-        // A port that the service proxy or netfilter translates counts as a local backend at its own address.
-        let mut local = local_backends(&specs);
-        local.extend(&self.adoption.ports);
-        local.extend(specs.iter().map(|(port, _)| *port).filter(|port| self.uses_netfilter(port)));
+        let local = self.served_locally(&specs);
         self.assign_lease_indices(changed_vips, desired)?;
         let served = local.into_iter().chain(closed_ports(desired, closed_port));
         let (written_vips, unwanted_vips) = self.add_vips(maps, desired, changed_vips, served)?;
@@ -453,12 +441,7 @@ impl MapSync {
 
         let changes = self.update_frontends(maps, desired, &delta, &specs, was_synced)?;
         // The flag had to stay set until the tables had the returned peer again.
-        if settings.flags & HAS_UNATTENDED_PEER != 0 && !self.has_unattended_peer() {
-            let flags = settings.flags & !HAS_UNATTENDED_PEER;
-            maps.settings
-                .set(0, Settings { flags, ..settings }, 0)
-                .map_err(map_error("SETTINGS"))?;
-        }
+        self.clear_unattended_flag(maps, settings)?;
         self.update_snapshot_frontends(&delta);
 
         udp_flows::end_dropped_flows(maps, &leaving_fast_path)?;
@@ -472,6 +455,39 @@ impl MapSync {
             self.leases.release(&vip);
         }
         Ok(Changes { vips: written_vips + unwanted_vips.len(), ..changes })
+    }
+
+    /// Begins to adopt the existing connections of the frontends that the maps do not have yet.
+    fn adopt_new_ports(
+        &mut self,
+        maps: &Maps,
+        desired: &DataPlane,
+        delta: &Delta,
+    ) -> Result<(), SysError> {
+        let changed = delta.changed.iter().map(|(port, _)| *port);
+        let new_ports = changed.filter(|port| !self.ports.contains_key(port));
+        let last_owned = &self.open_flows.last_owned;
+        self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.deleted_ports, last_owned)
+    }
+
+    /// The local backends in `specs`, and the ports that count as one at their own address because the service proxy
+    /// or netfilter translates them.
+    fn served_locally(&self, specs: &[(TransportAddr, Arc<TableSpec>)]) -> Vec<TransportAddr> {
+        let mut local = local_backends(specs);
+        local.extend(&self.adoption.ports);
+        local.extend(specs.iter().map(|(port, _)| *port).filter(|port| self.uses_netfilter(port)));
+        local
+    }
+
+    /// Rewrites `settings` without [`HAS_UNATTENDED_PEER`] if that flag no longer applies.
+    fn clear_unattended_flag(&self, maps: &mut Maps, settings: Settings) -> Result<(), SyncError> {
+        if settings.flags & HAS_UNATTENDED_PEER != 0 && !self.has_unattended_peer() {
+            let flags = settings.flags & !HAS_UNATTENDED_PEER;
+            maps.settings
+                .set(0, Settings { flags, ..settings }, 0)
+                .map_err(map_error("SETTINGS"))?;
+        }
+        Ok(())
     }
 
     /// Updates the frontends and their tables, then releases unused backends.

@@ -187,6 +187,17 @@ pub(super) fn reuse_tables(
     let frontends: Vec<_> = maps.frontends.iter().flatten().map(|(_, frontend)| frontend).collect();
     copy_pool_cells(old, &frontends, maps)?;
 
+    fill_outer_maps(old, &old_pins, &new_pins, &frontends, maps)
+}
+
+/// Pins the tables of `frontends` anew, and inserts each into the new outer map for its size.
+fn fill_outer_maps(
+    old: &Leftover,
+    old_pins: &TablePins,
+    new_pins: &TablePins,
+    frontends: &[Frontend],
+    maps: &Maps,
+) -> Result<(), TakeoverError> {
     let outer_maps = [(&maps.tables, "TABLES", true), (&maps.tables_sized, "TABLES_SIZED", false)];
     for (new_outer, name, has_default_size) in outer_maps {
         let old_outer = RawMap::open_pinned(&old.map(name), name)?;
@@ -199,7 +210,7 @@ pub(super) fn reuse_tables(
                     && let Some(map_id) = sys::inner_id(old_outer.map().as_fd(), name, id)?
                 {
                     ids.push(id);
-                    tables.push(repin_table(&old_pins, &new_pins, id, map_id)?);
+                    tables.push(repin_table(old_pins, new_pins, id, map_id)?);
                 }
             }
 

@@ -146,14 +146,7 @@ pub(crate) fn take_over(
     let has_sockets = load_sockets(&mut object, left);
     reserve(&object.maps.flow_tables, left)?;
 
-    // Programs write the flow tables, so those are copied repeatedly. The frontend cache and counters are not copied.
-    let mut transfers = Vec::new();
-    for old in left.iter().zip(&old_layouts) {
-        // Half-open connections first, or one that is promoted during a round could be missed in both tables.
-        for (_, spec) in sizes::all().rev() {
-            transfers.extend(Transfer::new(old, new, spec.name)?);
-        }
-    }
+    let mut transfers = flow_transfers(left, &old_layouts, new)?;
 
     // The first round copies everything and is slow. The second catches up with the changes of that time.
     copy_round(&mut transfers)?;
@@ -187,6 +180,23 @@ pub(crate) fn take_over(
     let records: usize = transfers.iter().map(Transfer::records).sum();
     info!(records, elapsed = ?began.elapsed(), ?switchover, "took over the flow tables");
     Ok(object)
+}
+
+/// Prepares the copies of the flow tables, which take several rounds because programs write them. The frontend cache
+/// and the counters are not copied.
+fn flow_transfers(
+    left: &[Leftover],
+    old_layouts: &[Layout],
+    new: (&Pins, &Layout),
+) -> Result<Vec<Transfer>, TakeoverError> {
+    let mut transfers = Vec::new();
+    for old in left.iter().zip(old_layouts) {
+        // Half-open connections first, or one that is promoted during a round could be missed in both tables.
+        for (_, spec) in sizes::all().rev() {
+            transfers.extend(Transfer::new(old, new, spec.name)?);
+        }
+    }
+    Ok(transfers)
 }
 
 /// The hooks at which the old balancer is attached.
