@@ -84,6 +84,9 @@ fn with_a_lease_for_each_service() -> Result<()> {
              7.9 set announce-only=true; 12 scale 2",
             // An agent that restarts beside a dead node avoids it.
             "routed/v6; 0 start n1/a blue; 0 start n3/c blue; 2+13 silence n3; 2.8+0 stop-agent n1",
+            // The segments of a silent node's connections visit no data plane that lacks their port.
+            "link/v4; 0 start n2/a blue; 0 set externalTrafficPolicy=Local; 1+4 set type=NodePort; \
+             13 start n1/a blue; 22 set label=changed; 3+17 stop-agent n1; 15.5+2.5 silence n2",
         ],
     )
 }

@@ -125,6 +125,7 @@ impl Agent {
         state.connections.adopt_verdicts();
         let verdicts = state.connections.verdicts();
         let is_planned = state.failures.is_empty()
+            && !self.peers.judges_each_change()
             && self.planner.update_endpoints(
                 &changed,
                 &verdicts,

@@ -34,6 +34,9 @@ use crate::linux::{StateFile, run_dir};
 use crate::sources::neighbours::Hops;
 use crate::view::View;
 
+/// How often a returning agent's confirmation is looked for.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
+
 pub(super) struct PeerVerdicts {
     hosts: Hosts,
     /// Hands the dead hosts to the next agent.
@@ -73,8 +76,7 @@ impl PeerVerdicts {
         let probes = sources.probes.borrow();
         let now = Instant::now().into_std();
 
-        self.stale.forget_confirmed(view, &reported);
-        let has_stale_changed = self.stale.update(view, &probes, now);
+        let has_stale_changed = self.stale.update(view, &probes, &reported, now);
 
         // After a partition, unknown segments are dropped for a few seconds only.
         let lag =
@@ -119,9 +121,12 @@ impl PeerVerdicts {
 
         // A peer that returns without its agent is judged before it gets any slot.
         let may_return = !state.view.silent_hosts().is_empty();
-        let has_become_stale =
-            may_return && self.stale.update(&state.view, &probes, now.into_std());
-        has_changed || has_become_stale
+        if !may_return {
+            return has_changed;
+        }
+
+        let reported = sources.detector.digests.peers.borrow().clone();
+        self.stale.update(&state.view, &probes, &reported, now.into_std()) || has_changed
     }
 
     fn save_dead_hosts(&mut self) {
@@ -141,11 +146,21 @@ impl PeerVerdicts {
         self.hosts.mark_down(view);
     }
 
-    pub(super) fn add_to(&self, view: &mut View, sources: &mut Sources) {
+    pub(super) fn add_to(&mut self, view: &mut View, sources: &mut Sources) {
         view.set_dead_links(sources.dead_links.borrow_and_update().clone());
         self.hosts.add_outages(view);
+
+        if self.judges_each_change() {
+            self.stale.record_changes(&view.ports, Instant::now().into_std());
+            self.compare_endpoints(view, sources);
+        }
         self.stale.add_to(view);
         view.set_peers_ahead(self.ahead.peers());
+    }
+
+    /// See [`StalePeers::judges_each_change`].
+    pub(super) fn judges_each_change(&self) -> bool {
+        self.stale.judges_each_change()
     }
 
     /// Decides whether peers may have connections that this host has not been told of.
@@ -173,6 +188,8 @@ impl PeerVerdicts {
     }
 
     pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
-        self.hosts.changes_in(now).into_iter().chain(self.listening.changes_in(now)).min()
+        let confirmation = self.stale.awaits_confirmation().then_some(CONFIRMATION_INTERVAL);
+        let times = [self.hosts.changes_in(now), self.listening.changes_in(now), confirmation];
+        times.into_iter().flatten().min()
     }
 }

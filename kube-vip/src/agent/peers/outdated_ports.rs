@@ -28,6 +28,12 @@ const MARGIN: Duration = Duration::from_secs(2);
 /// Peers are given up after 30 s. By then the plan must know even of those that have missed nothing.
 const LONG_ABSENCE: Duration = Duration::from_secs(25);
 
+/// The time that a returning agent has to confirm its first plan. An earlier release never does.
+const START_TIME: Duration = Duration::from_secs(5);
+
+/// By address, the digest of a peer's endpoints that its agent has last sent.
+pub(super) type ReportedDigests = BTreeMap<IpAddr, u64>;
+
 #[derive(Default)]
 pub(super) struct StalePeers {
     /// `None` before the first update.
@@ -41,6 +47,12 @@ pub(super) struct StalePeers {
     joined: BTreeMap<TransportAddr, Instant>,
     /// When each peer was last silent.
     silences: BTreeMap<String, Instant>,
+    /// By peer, the last reported digest that this host has had too.
+    agreed: BTreeMap<String, u64>,
+    /// When the agents returned that have yet to confirm their first plan.
+    starts: BTreeMap<String, Instant>,
+    /// Some peer still gets connections, although its agent is gone.
+    has_absent_agent: bool,
     outdated: OutdatedPorts,
 }
 
@@ -52,18 +64,39 @@ struct PortChange {
 
 impl StalePeers {
     /// Finds the outdated ports of each peer, and returns whether they have changed.
-    pub(super) fn update(&mut self, view: &View, probes: &Probes, now: Instant) -> bool {
+    pub(super) fn update(
+        &mut self,
+        view: &View,
+        probes: &Probes,
+        reported: &ReportedDigests,
+        now: Instant,
+    ) -> bool {
         let config = &view.config;
         // Forget the nodes that have left and have no endpoints, which is a digest of zero.
         self.digests.retain(|node, digest| {
             *digest != 0 || **node == config.local_peer.id || config.remote_peer(node).is_some()
         });
 
+        self.forget_confirmed(view, reported);
+        self.has_absent_agent = config.probed_peers().any(|peer| has_lost_agent(peer, probes));
+
         let mut outdated = self.missed_changes(view, probes);
         self.add_missed_hosts(&mut outdated, view, probes, now);
         self.add_long_absences(&mut outdated, view, probes, now);
+        self.add_starting_agents(&mut outdated, view, probes, reported, now);
+
         let previous = std::mem::replace(&mut self.outdated, outdated);
         previous != self.outdated
+    }
+
+    /// Whether a change must be judged before it is planned. A data plane that lacks a port must never get into its
+    /// slots' histories, because the service proxy there would reset the segments that visit it.
+    pub(super) fn judges_each_change(&self) -> bool {
+        self.has_absent_agent || self.awaits_confirmation()
+    }
+
+    pub(super) fn awaits_confirmation(&self) -> bool {
+        !self.starts.is_empty()
     }
 
     /// Compares `ports` with those of the last call. Updates each node's digest, and notes when a port has changed on
@@ -103,24 +136,32 @@ impl StalePeers {
     }
 
     /// Forgets each peer's changes up to the last one that has the digest which it has `reported`.
-    pub(super) fn forget_confirmed(&mut self, view: &View, reported: &BTreeMap<IpAddr, u64>) {
-        for (node, changes) in &mut self.changes {
-            let Some(peer) = view.config.remote_peer(node) else { continue };
-            let digest = peer.addresses.iter().find_map(|address| reported.get(address));
+    fn forget_confirmed(&mut self, view: &View, reported: &ReportedDigests) {
+        self.agreed.retain(|node, _| view.config.remote_peer(node).is_some());
 
-            let confirmed = changes.values().filter(|change| Some(&change.digest) == digest);
-            if let Some(latest) = confirmed.map(|change| change.at).max() {
-                changes.retain(|_, change| change.at > latest);
+        for peer in view.config.probed_peers() {
+            let Some(digest) = reported_digest(peer, reported) else { continue };
+            let mut is_known = self.digest(&peer.id) == Some(digest);
+
+            if let Some(changes) = self.changes.get_mut(&Symbol::from(peer.id.as_str())) {
+                let confirmed = changes.values().filter(|change| change.digest == digest);
+                if let Some(latest) = confirmed.map(|change| change.at).max() {
+                    changes.retain(|_, change| change.at > latest);
+                    is_known = true;
+                }
+            }
+            if is_known {
+                self.agreed.insert(peer.id.clone(), digest);
             }
         }
     }
 
-    /// The running agents whose `reported` digest differs from this host's, although they owe it no change.
+    /// The running agents that report endpoints which this host has not seen. One that is merely behind is left out.
     pub(super) fn mismatches(
         &self,
         view: &View,
         probes: &Probes,
-        reported: &BTreeMap<IpAddr, u64>,
+        reported: &ReportedDigests,
     ) -> BTreeMap<String, Mismatch> {
         let mut mismatches = BTreeMap::new();
         if view.ports.is_empty() {
@@ -128,13 +169,12 @@ impl StalePeers {
         }
 
         for peer in view.config.probed_peers() {
-            let digest = peer.addresses.iter().find_map(|address| reported.get(address));
-            let Some(&reported) = digest else { continue };
+            let Some(reported) = reported_digest(peer, reported) else { continue };
             let known = self.digest(&peer.id).unwrap_or(0);
 
-            let has_agent = last_answer(peer, probes).is_some_and(|(_, age)| age < AGENT_TIMEOUT);
-            let changes = self.changes.get(&Symbol::from(peer.id.as_str()));
-            if reported != known && has_agent && changes.is_none_or(BTreeMap::is_empty) {
+            let is_seen = reported == known || self.agreed.get(&peer.id) == Some(&reported);
+            let is_running = has_agent(peer, probes) && !self.starts.contains_key(&peer.id);
+            if is_running && !is_seen {
                 mismatches.insert(peer.id.clone(), Mismatch { reported, known });
             }
         }
@@ -228,6 +268,33 @@ impl StalePeers {
         }
     }
 
+    /// Keeps the ports outdated of a peer whose agent has returned, until it reports this host's digest. An agent
+    /// sets the clock before it has applied its first plan.
+    fn add_starting_agents(
+        &mut self,
+        outdated: &mut OutdatedPorts,
+        view: &View,
+        probes: &Probes,
+        reported: &ReportedDigests,
+        now: Instant,
+    ) {
+        let starts = std::mem::take(&mut self.starts);
+        for (node, ports) in &self.outdated {
+            let Some(peer) = view.config.remote_peer(node) else { continue };
+            let known = self.digest(node).unwrap_or(0);
+            let has_confirmed = reported_digest(peer, reported).unwrap_or(0) == known;
+            if ports.is_empty() || has_confirmed || !has_agent(peer, probes) {
+                continue;
+            }
+
+            let start = starts.get(node).copied().unwrap_or(now);
+            if now < start + START_TIME {
+                outdated.entry(node.clone()).or_default().extend(ports);
+                self.starts.insert(node.clone(), start);
+            }
+        }
+    }
+
     pub(super) fn add_to(&self, view: &mut View) {
         view.set_outdated_ports(self.outdated.clone());
     }
@@ -241,6 +308,24 @@ fn last_answer(peer: &Peer, probes: &Probes) -> Option<(Instant, Duration)> {
         }
         _ => None,
     })
+}
+
+fn has_agent(peer: &Peer, probes: &Probes) -> bool {
+    last_answer(peer, probes).is_some_and(|(_, age)| age < AGENT_TIMEOUT)
+}
+
+/// Whether the peer's agent is gone, but not for so long that the plan has given the peer up.
+fn has_lost_agent(peer: &Peer, probes: &Probes) -> bool {
+    peer.addresses.iter().any(|address| match probes.get(address) {
+        Some(Probe::Answered(reply)) => {
+            reply.has_agent() && Duration::from_secs(reply.age.into()) >= AGENT_TIMEOUT
+        }
+        _ => false,
+    })
+}
+
+fn reported_digest(peer: &Peer, reported: &ReportedDigests) -> Option<u64> {
+    peer.addresses.iter().find_map(|address| reported.get(address).copied())
 }
 
 fn has_other_host(view: &View, port: &TransportAddr, node: &str) -> bool {
@@ -281,6 +366,7 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
+    use crate::view::{Paths, ProbeReply};
 
     #[test]
     fn a_deleted_node_without_endpoints_is_forgotten() {
@@ -290,10 +376,92 @@ mod tests {
         let digests = [("a".into(), 0), ("empty".into(), 0), ("serving".into(), 7)].into();
         let mut peers = StalePeers { digests, ..StalePeers::default() };
 
-        peers.update(&view, &Probes::new(), Instant::now());
+        peers.update(&view, &Probes::new(), &ReportedDigests::new(), Instant::now());
         assert_eq!(
             ["a", "empty", "serving"].map(|node| peers.digest(node)),
             [Some(0), None, Some(7)]
         );
+    }
+
+    /// This host's view of the peer `b`, on which a Service has got a Pod at second 10.
+    struct Observer {
+        peers: StalePeers,
+        view: View,
+        start: Instant,
+    }
+
+    impl Observer {
+        fn new() -> Self {
+            let text = "localPeer: {id: a, address: 10.0.0.1}\nremotePeers: [{id: b, address: 10.0.0.2}]\n\
+                        election: file\ninterface: eth0\nvip: 10.0.0.9\n\
+                        loadBalancers: [{port: 80, bindToVip: true, backends: [{address: 10.0.0.2}]}]\n";
+            let config = Arc::new(Config::parse(text, "test", "a").unwrap());
+
+            let mut balancer = config.load_balancers[0].clone();
+            let mut pod = balancer.backends[0].clone();
+            pod.node = Some("b".into());
+            balancer.backends = [pod].into();
+            let mut ports = ServicePorts::new();
+            ports.insert(([10, 0, 0, 9].into(), 80, balancer.protocol), Arc::new(balancer));
+
+            let start = Instant::now();
+            let mut peers = StalePeers::default();
+            peers.record_changes(&ServicePorts::new(), start);
+            peers.record_changes(&ports, start + Duration::from_secs(10));
+            Self { peers, view: View::beginning(config, ports, BTreeMap::new()), start }
+        }
+
+        /// The peer answers with an agent of this `age`, which has sent `digest`. Returns whether it is outdated, and
+        /// whether it counts as ahead.
+        fn hear(&mut self, second: u64, age: u32, digest: u64) -> (bool, bool) {
+            let now = self.start + Duration::from_secs(second);
+            let reply = ProbeReply {
+                at: now.into(),
+                version: [0; 3],
+                hash: 0,
+                digest: 0,
+                age,
+                stale: false,
+                narrow: false,
+                paths: Paths::default(),
+                served: None,
+            };
+            let address = IpAddr::from([10, 0, 0, 2]);
+            let probes = Probes::from([(address, Probe::Answered(reply))]);
+            let reported = ReportedDigests::from([(address, digest)]);
+
+            self.peers.update(&self.view, &probes, &reported, now);
+            let mismatches = self.peers.mismatches(&self.view, &probes, &reported);
+            (self.peers.outdated.contains_key("b"), mismatches.contains_key("b"))
+        }
+    }
+
+    #[test]
+    fn a_returning_agent_stays_outdated_until_it_confirms() {
+        let mut observer = Observer::new();
+        let current = observer.peers.digest("b").unwrap();
+
+        assert_eq!(observer.hear(14, 6, 0), (true, false));
+        assert_eq!(observer.hear(15, 0, 0), (true, false));
+        assert_eq!(observer.hear(16, 0, current), (false, false));
+    }
+
+    #[test]
+    fn a_returning_agent_that_never_confirms_is_used_after_a_while() {
+        let mut observer = Observer::new();
+        let steps = [(14, 6), (15, 0), (19, 0), (20, 0)];
+        let outdated = steps.map(|(second, age)| observer.hear(second, age, 0).0);
+        assert_eq!(outdated, [true, true, true, false]);
+    }
+
+    #[test]
+    fn a_peer_that_is_behind_does_not_count_as_ahead() {
+        let mut observer = Observer::new();
+        let agreed = observer.peers.digest("b").unwrap();
+        assert_eq!(observer.hear(11, 0, agreed), (false, false));
+
+        observer.peers.digests.insert("b".into(), 1);
+        assert_eq!(observer.hear(20, 0, agreed), (false, false));
+        assert_eq!(observer.hear(21, 0, 2), (false, true));
     }
 }
