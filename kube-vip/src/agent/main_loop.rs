@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
 
 use super::conflict_detection::ConflictDetector;
 use super::shutdown::ShutdownMode;
@@ -125,19 +125,22 @@ impl Agent {
                 continue;
             }
 
-            let start = Instant::now();
-            let has_succeeded = self.reconcile().await;
-            self.last_iteration = LoopIteration::since(start);
-
-            if has_succeeded {
-                next_plan_at =
-                    self.changes_in().await.map(|time| Instant::now() + time.min(RESYNC));
-            } else {
-                next_plan_at = None;
-                resync.reset_after(RETRY);
-            }
+            next_plan_at = self.reconcile_and_schedule(&mut resync).await;
             self.record_heartbeat();
         }
+    }
+
+    /// Reconciles, and returns when the plan will change without an event. After a failure, `resync` retries instead.
+    async fn reconcile_and_schedule(&mut self, resync: &mut Interval) -> Option<Instant> {
+        let start = Instant::now();
+        let has_succeeded = self.reconcile().await;
+        self.last_iteration = LoopIteration::since(start);
+
+        if !has_succeeded {
+            resync.reset_after(RETRY);
+            return None;
+        }
+        self.changes_in().await.map(|time| Instant::now() + time.min(RESYNC))
     }
 
     async fn shutdown_mode(&self, signal: SignalKind, keep_on_exit: bool) -> ShutdownMode {

@@ -31,6 +31,18 @@ pub(super) enum ShutdownMode {
     Keep,
 }
 
+impl ShutdownMode {
+    fn log(self) {
+        match self {
+            Self::Clear => info!("shutting down; restoring the host"),
+            Self::Keep => info!(
+                "shutting down; the data plane stays for the next agent (`kube-vip cleanup` \
+                 removes it)"
+            ),
+        }
+    }
+}
+
 impl Agent {
     /// Hands this host's VIPs to peers and removes them from interfaces and maps.
     pub(super) async fn hand_over(&mut self) {
@@ -77,28 +89,9 @@ impl Agent {
     pub(super) async fn shut_down(mut self, mode: ShutdownMode) {
         let has_successor = matches!(mode, ShutdownMode::Keep);
         self.prepare_exit(has_successor).await;
+        self.release_vips(mode).await;
 
-        let takeover = match mode {
-            ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),
-            ShutdownMode::Keep => {
-                let state = Arc::clone(&self.state).lock_owned().await;
-                self.set_move_costs(&state);
-                self.election.expect_restart(&self.configs.active);
-                None
-            }
-        };
-        self.hand_over().await;
-        if let Some(takeover) = takeover {
-            self.await_takeover(takeover).await;
-        }
-
-        match mode {
-            ShutdownMode::Clear => info!("shutting down; restoring the host"),
-            ShutdownMode::Keep => info!(
-                "shutting down; the data plane stays for the next agent (`kube-vip cleanup` \
-                 removes it)"
-            ),
-        }
+        mode.log();
         self.election.stop().await;
         self.ipv6_upgrade.settle().await;
 
@@ -128,6 +121,23 @@ impl Agent {
         let cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
         let peers = state.drivers.peers.take().and_then(Arc::into_inner);
         tokio::join!(cluster, OptionFuture::from(peers.map(Peers::leave)), checks.finish());
+    }
+
+    /// Hands over the VIPs. `Clear` then waits for peers to take them; `Keep` first tells the election of the restart.
+    async fn release_vips(&mut self, mode: ShutdownMode) {
+        let takeover = match mode {
+            ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),
+            ShutdownMode::Keep => {
+                let state = Arc::clone(&self.state).lock_owned().await;
+                self.set_move_costs(&state);
+                self.election.expect_restart(&self.configs.active);
+                None
+            }
+        };
+        self.hand_over().await;
+        if let Some(takeover) = takeover {
+            self.await_takeover(takeover).await;
+        }
     }
 }
 

@@ -55,29 +55,19 @@ enum Format {
 /// Placeholder for redacted values.
 const SECRET: &str = "(secret)";
 
+/// The manager's settings, and notices about how they were interpreted.
+struct LoadedSettings {
+    settings: Settings,
+    notices: Vec<String>,
+}
+
 impl Check {
     pub(super) fn run(self) -> anyhow::Result<()> {
         if let Some(path) = &self.file {
             return check_file(path, self.output);
         }
 
-        let mut settings = settings::load(&self.flags);
-        let mut notices = Vec::new();
-
-        // Legacy manifests use `start`, which implies the control plane.
-        if settings.is_on("vip_leaderelection")
-            && !settings.is_on("cp_enable")
-            && !settings.is_on("svc_enable")
-        {
-            let mut flags = self.flags.clone();
-            flags.0.push(("controlplane".to_owned(), "true".to_owned()));
-            settings = settings::load(&flags);
-            notices.push(
-                "cp_enable: is missing, as in manifests with `start`; `kube-vip manager` needs it"
-                    .to_owned(),
-            );
-        }
-
+        let LoadedSettings { settings, mut notices } = self.load_settings();
         notices.extend(settings.notices.iter().cloned().chain(settings.without_effect()));
         notices.extend(missing_interfaces(&settings));
         let problems = settings.manager().err().unwrap_or_default();
@@ -96,6 +86,28 @@ impl Check {
             Format::Yaml => crate::manifest::to_yaml(&[report(&settings, &notices, &problems)]),
         })?;
         ensure_no_problems(problems)
+    }
+
+    /// Loads the settings, with the control plane enabled if they come from a legacy manifest.
+    fn load_settings(&self) -> LoadedSettings {
+        let mut settings = settings::load(&self.flags);
+        let mut notices = Vec::new();
+
+        // Legacy manifests use `start`, which implies the control plane.
+        if settings.is_on("vip_leaderelection")
+            && !settings.is_on("cp_enable")
+            && !settings.is_on("svc_enable")
+        {
+            let mut flags = self.flags.clone();
+            flags.0.push(("controlplane".to_owned(), "true".to_owned()));
+            settings = settings::load(&flags);
+            notices.push(
+                "cp_enable: is missing, as in manifests with `start`; `kube-vip manager` needs it"
+                    .to_owned(),
+            );
+        }
+
+        LoadedSettings { settings, notices }
     }
 }
 
@@ -157,18 +169,12 @@ fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
     let result = config
         .map_err(anyhow::Error::from)
         .and_then(|config| runtime::run(agent::check_file(config)));
-    let problems = match result.map_err(anyhow::Error::downcast::<ConfigError>) {
+    let problems = match result {
         Ok(warnings) => {
             notices.extend(warnings);
             Vec::new()
         }
-        // A `ConfigError` can hold several problems, which are listed one by one.
-        Err(Ok(error)) => error
-            .problems()
-            .iter()
-            .map(|problem| ConfigError::new(&name, vec![problem.clone()]).to_string())
-            .collect(),
-        Err(Err(error)) => vec![format!("{error:#}")],
+        Err(error) => list_problems(&name, error),
     };
 
     let report = json!({ "notices": notices, "problems": problems });
@@ -183,6 +189,18 @@ fn check_file(path: &Path, format: Format) -> anyhow::Result<()> {
         }
     })?;
     ensure_no_problems(problems)
+}
+
+/// One message for each problem in `error`, since a [`ConfigError`] about the file `name` can hold several.
+fn list_problems(name: &str, error: anyhow::Error) -> Vec<String> {
+    match error.downcast::<ConfigError>() {
+        Ok(error) => error
+            .problems()
+            .iter()
+            .map(|problem| ConfigError::new(name, vec![problem.clone()]).to_string())
+            .collect(),
+        Err(error) => vec![format!("{error:#}")],
+    }
 }
 
 fn table(settings: &Settings, all: bool, style: Style) -> String {

@@ -1,10 +1,12 @@
 //! `kube-vip cleanup`: removes the state left by stopped agents.
 
 use std::fmt::Write as _;
+use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, ensure};
 use kube_vip_kubernetes::uninstall::EXPIRY_VARIABLE;
+use tokio::runtime::Runtime;
 
 use super::output::{self, Format};
 use crate::logging;
@@ -57,12 +59,30 @@ impl Cleanup {
         let names =
             if self.all { known.iter().cloned().collect() } else { vec![self.instance.clone()] };
 
+        let all = self.clean_each(&runtime, &dir, &names)?;
+
+        output::print(match self.output {
+            Format::Text => text(&all, known.iter().filter(|name| !names.contains(name))),
+            Format::Json => serde_json::to_string_pretty(&all)? + "\n",
+        })?;
+        let failed: usize = all.iter().map(|cleaned| cleaned.failed.len()).sum();
+        ensure!(failed == 0, "failed to remove {failed} of these resources");
+        Ok(())
+    }
+
+    /// Cleans up the instances with these `names`. With `--all`, an error counts as a failure of that instance alone.
+    fn clean_each(
+        &self,
+        runtime: &Runtime,
+        dir: &Path,
+        names: &[String],
+    ) -> anyhow::Result<Vec<Cleaned>> {
         let mut all = Vec::new();
-        for name in &names {
+        for name in names {
             let result = if self.standby {
-                runtime.block_on(standby::run(&dir, name, self.api_server.as_deref()))
+                runtime.block_on(standby::run(dir, name, self.api_server.as_deref()))
             } else {
-                runtime.block_on(cleanup::run(&dir, name))
+                runtime.block_on(cleanup::run(dir, name))
             };
             match result {
                 Ok(cleaned) => all.push(cleaned),
@@ -74,14 +94,7 @@ impl Cleanup {
                 Err(error) => return Err(error),
             }
         }
-
-        output::print(match self.output {
-            Format::Text => text(&all, known.iter().filter(|name| !names.contains(name))),
-            Format::Json => serde_json::to_string_pretty(&all)? + "\n",
-        })?;
-        let failed: usize = all.iter().map(|cleaned| cleaned.failed.len()).sum();
-        ensure!(failed == 0, "failed to remove {failed} of these resources");
-        Ok(())
+        Ok(all)
     }
 }
 

@@ -110,10 +110,7 @@ impl KeepalivedVip {
         let watches_all = self.watch_all_namespaces == Some(true);
         let options = Options {
             config_map: self.services_configmap,
-            pod: Name {
-                name: pod_variable("POD_NAME")?.into(),
-                namespace: pod_variable("POD_NAMESPACE")?.into(),
-            },
+            pod: own_pod()?,
             namespace: if watches_all {
                 None
             } else {
@@ -159,4 +156,12 @@ impl KeepalivedVip {
         ];
         settings::Flags(flags.map(|(name, value)| (name.to_owned(), value)).into())
     }
+}
+
+/// The name of the Pod that this process runs in.
+fn own_pod() -> anyhow::Result<Name> {
+    Ok(Name {
+        name: pod_variable("POD_NAME")?.into(),
+        namespace: pod_variable("POD_NAMESPACE")?.into(),
+    })
 }

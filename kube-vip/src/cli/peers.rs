@@ -102,30 +102,7 @@ fn text(quorum: &QuorumStatus) -> String {
     let width = quorum.hosts.iter().map(|host| host.id.len()).max().unwrap_or(0);
 
     for host in &quorum.hosts {
-        let QuorumHostStatus { id, addresses, role, weight, drained, witness, assigned } = host;
-        let role = match role {
-            QuorumRole::Leader => "leader ",
-            QuorumRole::Voter => "voter  ",
-            QuorumRole::Learner => "learner",
-            QuorumRole::Outside => "outside",
-        };
-        let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-        let _ = write!(text, "{id:width$}  {role}  {}", addresses.join(" "));
-
-        if *weight != 1 {
-            let _ = write!(text, "  weight {weight}");
-        }
-        if *witness {
-            text.push_str("  witness");
-        }
-        if *drained {
-            text.push_str("  drained");
-        }
-        if !assigned.is_empty() {
-            let all: Vec<_> = assigned.iter().map(ToString::to_string).collect();
-            let _ = write!(text, "  has {}", all.join(" "));
-        }
-        text.push('\n');
+        write_host(&mut text, host, width);
     }
 
     for stranger in &quorum.strangers {
@@ -136,6 +113,34 @@ fn text(quorum: &QuorumStatus) -> String {
         let _ = writeln!(text, "{error}");
     }
     text
+}
+
+/// Appends the line of one host, whose ID is padded to `width`.
+fn write_host(text: &mut String, host: &QuorumHostStatus, width: usize) {
+    let QuorumHostStatus { id, addresses, role, weight, drained, witness, assigned } = host;
+    let role = match role {
+        QuorumRole::Leader => "leader ",
+        QuorumRole::Voter => "voter  ",
+        QuorumRole::Learner => "learner",
+        QuorumRole::Outside => "outside",
+    };
+    let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+    let _ = write!(text, "{id:width$}  {role}  {}", addresses.join(" "));
+
+    if *weight != 1 {
+        let _ = write!(text, "  weight {weight}");
+    }
+    if *witness {
+        text.push_str("  witness");
+    }
+    if *drained {
+        text.push_str("  drained");
+    }
+    if !assigned.is_empty() {
+        let all: Vec<_> = assigned.iter().map(ToString::to_string).collect();
+        let _ = write!(text, "  has {}", all.join(" "));
+    }
+    text.push('\n');
 }
 
 #[cfg(test)]

@@ -130,13 +130,8 @@ fn untranslated(interface: &str, reason: &str) -> Condition {
 /// The conditions of the paths to peers, and of the connections to their agents.
 fn peers(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
-    let mut already_reported = BTreeSet::new();
     for peer in &status.peers {
         let id = &peer.id;
-        if peer.reason.is_some() {
-            already_reported.insert(id);
-        }
-
         if let Some(degraded) = &peer.degraded {
             found.push(Code::PathDegraded.about(id, degraded));
         } else if let Some(reason) = &peer.reason {
@@ -147,7 +142,17 @@ fn peers(status: &Status) -> Vec<Condition> {
         }
     }
 
-    let Some(replication) = &status.replication else { return found };
+    found.extend(replication(status));
+    found
+}
+
+/// The conditions of the connections to the peers' agents, except for peers whose path is already reported as down.
+fn replication(status: &Status) -> Vec<Condition> {
+    let Some(replication) = &status.replication else { return Vec::new() };
+    let down = status.peers.iter().filter(|peer| peer.reason.is_some());
+    let already_reported: BTreeSet<_> = down.map(|peer| &peer.id).collect();
+
+    let mut found = Vec::new();
     for host in &replication.hosts {
         let id = &host.id;
         if !host.reached && !already_reported.contains(id) && status.quorum.is_none() {

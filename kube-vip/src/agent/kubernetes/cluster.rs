@@ -71,11 +71,7 @@ pub(crate) async fn join(
     let mut lease = None;
     if let Some(candidacy) = &mut candidacy {
         add_service_elections(candidacy, &manager, &options, leases, &watches)?;
-
-        if let ElectionStore::Lease { settings, .. } = &mut candidacy.by {
-            lease = Some(settings.lease.to_string());
-            settings.annotations.extend(control_plane_annotation(&manager, &source.config));
-        }
+        lease = annotate_main_lease(candidacy, &manager, &source.config);
     }
 
     let discovers_peers = lease.is_some() || source.config.election.vrrp().is_some();
@@ -118,6 +114,18 @@ pub(crate) async fn join(
         cluster: Some(cluster),
         api: Some(server),
     })
+}
+
+/// Adds the control plane's VIPs to the main Lease and returns its `NAMESPACE/NAME`; `None` without Lease election.
+fn annotate_main_lease(
+    candidacy: &mut Candidacy,
+    manager: &Manager,
+    config: &Config,
+) -> Option<String> {
+    let ElectionStore::Lease { settings, .. } = &mut candidacy.by else { return None };
+
+    settings.annotations.extend(control_plane_annotation(manager, config));
+    Some(settings.lease.to_string())
 }
 
 fn warn_of_unused_check(manager: &Manager) {

@@ -76,12 +76,7 @@ impl FencedHost {
         }
         dataplane.silence(uplinks, config.vips.elected())?;
 
-        let mut sysctls = Sysctls::new(dir, &config.instance);
-        if !dataplane.has_rules() {
-            // An earlier agent without programs may have switched forwarding on.
-            sysctls.close();
-        }
-
+        let sysctls = open_sysctls(dir, config, &dataplane);
         Ok(Self { sysctls, conflict_detector, clock_writer, dataplane, addresses, is_inherited })
     }
 
@@ -92,6 +87,16 @@ impl FencedHost {
             heartbeat.send_replace(Instant::now());
         });
     }
+}
+
+/// Opens the instance's sysctls, and restores them unless the data plane has nftables rules.
+fn open_sysctls(dir: &Path, config: &Config, dataplane: &Driver) -> Sysctls {
+    let mut sysctls = Sysctls::new(dir, &config.instance);
+    if !dataplane.has_rules() {
+        // An earlier agent without programs may have switched forwarding on.
+        sysctls.close();
+    }
+    sysctls
 }
 
 fn uplinks(config: &Config, links: &Links) -> Uplinks {

@@ -17,7 +17,7 @@ pub(crate) use self::checks::check_file;
 use self::dataplane::FencedHost;
 use self::election::ElectionSetup;
 use super::backlog::Collector;
-use super::clock;
+use super::clock::{self, SharedWriter};
 use super::configuration::Configs;
 use super::convergence::Convergence;
 use super::drivers::{self, Drivers};
@@ -47,7 +47,8 @@ use crate::election::{LoopIteration, STALL_TIMEOUT};
 use crate::features::{self, Startup};
 use crate::linux::{capabilities, descriptors, run_dir};
 use crate::plan::Pace;
-use crate::sources::{Source, links};
+use crate::sources::Source;
+use crate::sources::links::{self, Links};
 use crate::status::api::ConnectionEvents;
 use crate::status::{AgentSocket, HttpServer, VipLocks};
 use crate::view::View;
@@ -79,6 +80,16 @@ pub(super) enum Lineage {
     Successor(Link),
 }
 
+impl Lineage {
+    /// The link to the agent that this one replaces, in an upgrade.
+    fn predecessor(&self) -> Option<&Link> {
+        match self {
+            Self::Successor(link) => Some(link),
+            Self::Embedded | Self::First => None,
+        }
+    }
+}
+
 /// Runs an agent until shutdown or an upgrade. A startup error leaves the host unchanged.
 pub(super) async fn run(
     setup: Setup,
@@ -90,21 +101,10 @@ pub(super) async fn run(
     let Source { name, config, ports, changes } = source;
     let collector = Collector::start(config.clone(), ports.clone(), changes);
 
-    // Check the host.
-    capabilities::check()?;
-    preload.start(&config.limits);
-    descriptors::raise_limit();
-    let links = links::snapshot().await.context("failed to list network interfaces")?;
-    let dir = RunDir::new(run_dir());
-    let locks = VipLocks::acquire(&dir, &config.instance, [])?;
-    let mut configs = Configs::new(config, &links, locks);
+    let CheckedHost { links, dir, mut configs } = check_host(config, preload).await?;
     let config = Arc::clone(&configs.active);
-    checks::check(&config, &links)?;
 
-    let predecessor = match &lineage {
-        Lineage::Successor(link) => Some(link),
-        Lineage::Embedded | Lineage::First => None,
-    };
+    let predecessor = lineage.predecessor();
     // In an upgrade, the predecessor must release the locks first. If it had eBPF programs, this agent needs them too.
     let needs_programs = match predecessor {
         Some(link) => link.await_release()?,
@@ -216,19 +216,12 @@ pub(super) async fn run(
     tasks.set.spawn(monitoring);
 
     // The clock outlives the other tasks, because peers forward to this host until it has left.
-    let clock_stalled = Arc::new(Notify::new());
     let clock_writer = Arc::new(Mutex::new(host.clock_writer));
-    tokio::spawn(clock::advance(
-        Arc::clone(&clock_writer),
-        agent.heartbeat.subscribe(),
-        Arc::clone(&clock_stalled),
-    ));
+    let clock_stalled = agent.spawn_clock(&clock_writer);
 
     // Clients wait meanwhile, so that they never see an agent without the VIPs.
     if let Some(link) = predecessor {
-        agent.take_over(link).await;
-        agent.reconcile().await;
-        agent.state.lock().await.draining.follow(link.clone());
+        agent.succeed(link).await;
     }
     tasks.set.spawn(requests);
 
@@ -253,6 +246,27 @@ pub(super) async fn run(
     }
 }
 
+/// A host that can run the configuration, and on which nothing is claimed yet.
+struct CheckedHost {
+    links: Links,
+    dir: RunDir,
+    configs: Configs,
+}
+
+/// Checks this process's capabilities, and `config` against the host. The eBPF programs start loading meanwhile.
+async fn check_host(config: Config, preload: &mut Preload) -> anyhow::Result<CheckedHost> {
+    capabilities::check()?;
+    preload.start(&config.limits);
+    descriptors::raise_limit();
+
+    let links = links::snapshot().await.context("failed to list network interfaces")?;
+    let dir = RunDir::new(run_dir());
+    let locks = VipLocks::acquire(&dir, &config.instance, [])?;
+    let configs = Configs::new(config, &links, locks);
+    checks::check(&configs.active, &links)?;
+    Ok(CheckedHost { links, dir, configs })
+}
+
 /// Starts the sources that this agent needs. If it may forward at once, waits for the first results on its peers.
 async fn start_sources(
     view: &View,
@@ -264,11 +278,7 @@ async fn start_sources(
         cluster.is_some_and(|cluster| preload::balances_services(&cluster.manager));
 
     // A plain host keeps the fast path, for which its rules were written.
-    let balances_in_cluster = cluster.is_some_and(|Cluster { manager, .. }| {
-        let control_plane = manager.control_plane.as_ref();
-        manager.services.is_some() || control_plane.is_some_and(|plane| plane.balancer.is_some())
-    });
-    sources.watch_firewall(balances_in_cluster).await;
+    sources.watch_firewall(cluster.is_some_and(has_load_balancers)).await;
 
     // A service proxy learns a Service's address from its status.
     if let Some(cluster) = cluster
@@ -296,7 +306,31 @@ async fn start_sources(
     Ok(sources)
 }
 
+/// Whether this agent serves Services or balances the control plane.
+fn has_load_balancers(Cluster { manager, .. }: &Cluster) -> bool {
+    let control_plane = manager.control_plane.as_ref();
+    manager.services.is_some() || control_plane.is_some_and(|plane| plane.balancer.is_some())
+}
+
 impl Agent {
+    /// Spawns the task that advances the eBPF programs' clock, and returns the signal that the clock has stalled.
+    fn spawn_clock(&self, writer: &SharedWriter) -> Arc<Notify> {
+        let stalled = Arc::new(Notify::new());
+        tokio::spawn(clock::advance(
+            Arc::clone(writer),
+            self.heartbeat.subscribe(),
+            Arc::clone(&stalled),
+        ));
+        stalled
+    }
+
+    /// Takes over from the predecessor at `link`, applies the first plan, and follows the predecessor's draining.
+    async fn succeed(&mut self, link: &Link) {
+        self.take_over(link).await;
+        self.reconcile().await;
+        self.state.lock().await.draining.follow(link.clone());
+    }
+
     /// Builds the tables before any VIP is acquired; otherwise the kernel would answer for the VIP and refuse
     /// clients. An inherited data plane already has tables.
     async fn prebuild_tables(&mut self) {

@@ -146,22 +146,32 @@ impl Cluster {
                     answers.values.insert(agent.label.clone(), value);
                 }
                 Err(error) if error.is::<IsGo>() => go_pods += 1,
-                Err(error) => answers.failures.push(Code::AgentUnavailable.condition(
-                    &agent.label,
-                    format!("{} did not answer: {error:#}", agent.label),
-                    format!("kubectl -n {} describe pod {}", self.namespace(), agent.pod),
-                )),
+                Err(error) => answers.failures.push(self.unanswered(agent, &error)),
             }
         }
 
         if go_pods == agents.len() {
-            answers.failures.push(Code::AgentUnavailable.condition(
-                self.namespace(),
-                format!("all kube-vip Pods in namespace {} run Go kube-vip", self.namespace()),
-                "name the agents' namespace with -n",
-            ));
+            answers.failures.push(self.only_go_pods());
         }
         answers
+    }
+
+    /// The finding for an agent that did not answer.
+    fn unanswered(&self, agent: &Agent, error: &anyhow::Error) -> Condition {
+        Code::AgentUnavailable.condition(
+            &agent.label,
+            format!("{} did not answer: {error:#}", agent.label),
+            format!("kubectl -n {} describe pod {}", self.namespace(), agent.pod),
+        )
+    }
+
+    /// The finding for a namespace in which all Pods run Go kube-vip.
+    fn only_go_pods(&self) -> Condition {
+        Code::AgentUnavailable.condition(
+            self.namespace(),
+            format!("all kube-vip Pods in namespace {} run Go kube-vip", self.namespace()),
+            "name the agents' namespace with -n",
+        )
     }
 
     fn exec(&self, agent: &Agent, words: &[&str]) -> Result<String> {

@@ -33,20 +33,15 @@ impl Incumbents {
         let before = std::mem::replace(&mut self.vips, vips.clone());
         self.by_lease.retain(|_, incumbent| now < incumbent.until);
 
-        // Find the Leases that have gained an address from another Lease.
         let mut owners = BTreeMap::new();
-        for address in before.differences(vips) {
-            if let Some(lease) = vips.lease(address)
-                && before.get(address).is_some_and(|old| old.lease() != Some(lease))
-            {
-                owners.insert(lease, BTreeSet::new());
-            }
+        for lease in gaining_leases(&before, vips) {
+            owners.insert(lease, BTreeSet::new());
         }
         if owners.is_empty() {
             return;
         }
 
-        // For each of them, collect the nodes that have owned its addresses so far.
+        // For each of these Leases, collect the nodes that have owned its addresses so far.
         for (address, old) in before.iter() {
             if old.owner != Owner::Everyone
                 && let Some(lease) = vips.lease(address)
@@ -70,4 +65,17 @@ impl Incumbents {
         let incumbent = self.by_lease.get(lease)?;
         (now < incumbent.until).then_some(&incumbent.node)
     }
+}
+
+/// The Leases of `after` that have gained an address from another Lease.
+fn gaining_leases<'a>(before: &Vips, after: &'a Vips) -> Vec<&'a LeaseName> {
+    let mut leases = Vec::new();
+    for address in before.differences(after) {
+        if let Some(lease) = after.lease(address)
+            && before.get(address).is_some_and(|old| old.lease() != Some(lease))
+        {
+            leases.push(lease);
+        }
+    }
+    leases
 }

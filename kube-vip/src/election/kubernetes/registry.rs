@@ -175,18 +175,13 @@ async fn run(
     notices: watch::Sender<Option<String>>,
 ) {
     let mut backoff = MIN_BACKOFF;
-    let mut last_without_notice = Instant::now();
+    let mut notice_filter = NoticeFilter { last_without_notice: Instant::now() };
     let mut grants = ownership.lock().grants().clone();
 
     loop {
         let outcome = claimer.round().await;
 
-        let mut notice = claimer.notice();
-        if notice.is_none() {
-            last_without_notice = Instant::now();
-        } else if last_without_notice.elapsed() <= REPORT_AFTER {
-            notice = None;
-        }
+        let notice = notice_filter.lasting(claimer.notice());
         let is_new_notice = *notices.borrow() != notice;
         if is_new_notice {
             log_notice(notice.as_deref());
@@ -207,6 +202,21 @@ async fn run(
             Outcome::Idle => MAX_BACKOFF,
         };
         let _ = timeout(pause, wake.notified()).await;
+    }
+}
+
+/// Holds back the claimer's notices during an ordinary handover.
+struct NoticeFilter {
+    last_without_notice: Instant,
+}
+
+impl NoticeFilter {
+    /// Returns `notice` if every round has had one for longer than [`REPORT_AFTER`].
+    fn lasting(&mut self, notice: Option<String>) -> Option<String> {
+        if notice.is_none() {
+            self.last_without_notice = Instant::now();
+        }
+        notice.filter(|_| self.last_without_notice.elapsed() > REPORT_AFTER)
     }
 }
 

@@ -224,9 +224,7 @@ impl Runner {
         let passing = self.report.results.iter().map(|result| !matches!(result, Some(Err(_))));
         let base_priority = self.inputs.group.effective_priority(passing);
         self.report.priority = self.steering.priority(base_priority);
-        if self.warned_at.elapsed() > WARNING_TTL.max(3 * self.inputs.group.interval) {
-            self.report.warning = None;
-        }
+        self.expire_warning();
 
         let others = self.member.others(self.inputs.options.sync_group.as_ref());
         let (mut router, sockets) = match self.take_session() {
@@ -237,15 +235,7 @@ impl Runner {
             }
         };
 
-        // A master resigns if the rest of its sync group is not ready, or if it was ordered to yield.
-        let waits_for_sync_group = others != Readiness::Ready;
-        let mut resignation = router.hold(waits_for_sync_group, now());
-        if self.steering.take_resignation(&self.inputs.group, now()) {
-            resignation = resignation.or(router.resign(now()));
-        }
-        if resignation.is_some() {
-            self.apply(&mut router, &sockets, resignation);
-        }
+        self.resign_if_required(&mut router, &sockets, &others);
 
         // A timer may fire only if nothing had arrived by its deadline, so read the clock first.
         let started = now();
@@ -254,16 +244,39 @@ impl Runner {
         self.apply(&mut router, &sockets, due_advertisement);
 
         self.report_state(&router, sockets.endpoint.source, others);
-        let role = match router.state() {
-            vrrp::State::Master(_) => Role::Master,
-            vrrp::State::Backup { master: Some(_) } => Role::Backup(self.master_priority),
-            vrrp::State::Backup { master: None } | vrrp::State::Claiming => Role::Backup(None),
-        };
-        self.steering.observe(role, base_priority, &self.inputs.group, now());
+        self.steering.observe(self.role(&router), base_priority, &self.inputs.group, now());
 
         let pause = router.deadline().saturating_sub(now()).min(TICK);
         self.session = Some((router, sockets));
         if is_queue_empty { pause } else { Duration::ZERO }
+    }
+
+    /// Withdraws a warning that has not been repeated recently.
+    fn expire_warning(&mut self) {
+        if self.warned_at.elapsed() > WARNING_TTL.max(3 * self.inputs.group.interval) {
+            self.report.warning = None;
+        }
+    }
+
+    /// A master resigns if the `others` in its sync group are not ready, or if it was ordered to yield.
+    fn resign_if_required(&mut self, router: &mut Router, sockets: &Sockets, others: &Readiness) {
+        let waits_for_sync_group = *others != Readiness::Ready;
+        let mut resignation = router.hold(waits_for_sync_group, now());
+        if self.steering.take_resignation(&self.inputs.group, now()) {
+            resignation = resignation.or(router.resign(now()));
+        }
+        if resignation.is_some() {
+            self.apply(router, sockets, resignation);
+        }
+    }
+
+    /// The router's state as the steering sees it, with the master's priority if there is a master.
+    fn role(&self, router: &Router) -> Role {
+        match router.state() {
+            vrrp::State::Master(_) => Role::Master,
+            vrrp::State::Backup { master: Some(_) } => Role::Backup(self.master_priority),
+            vrrp::State::Backup { master: None } | vrrp::State::Claiming => Role::Backup(None),
+        }
     }
 
     /// Passes the queued advertisements to the router. Returns whether the queue was emptied within [`RECEIVE_BUDGET`].

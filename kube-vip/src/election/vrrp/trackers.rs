@@ -117,12 +117,7 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         let mut period = check.how.period;
         if let Some(result) = result {
             let has_passed = result.is_ok();
-            let has_changed = match &mut threshold {
-                Some(threshold) => threshold.record(has_passed).is_some(),
-                None => true,
-            };
-            if has_changed {
-                threshold = Some(Threshold::new(has_passed, fall, rise));
+            if record(&mut threshold, &result, &check.how) {
                 publish(name, result, results);
             }
 
@@ -133,6 +128,23 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         let period_start = if is_period_from_end { Instant::now() } else { started };
         sleep_until(period_start + period).await;
     }
+}
+
+/// Counts `result` towards the `threshold`, and returns whether it is the first or changes the check's state.
+fn record(
+    threshold: &mut Option<Threshold>,
+    result: &Result<(), String>,
+    how: &HealthCheck,
+) -> bool {
+    let has_passed = result.is_ok();
+    let has_changed = match threshold {
+        Some(threshold) => threshold.record(has_passed).is_some(),
+        None => true,
+    };
+    if has_changed {
+        *threshold = Some(Threshold::new(has_passed, how.fall, how.rise));
+    }
+    has_changed
 }
 
 fn publish(name: &str, result: Result<(), String>, results: &watch::Sender<TrackResult>) {

@@ -61,15 +61,9 @@ impl Session {
         };
 
         let iaid = record.map_or(settings.identity.iaid, |record| record.iaid);
-        // Without a record, the IAID of an IPv6 address is unknown. The candidates are ours, 0, and the last four bytes
-        // of each node's MAC address.
-        let mut other_iaids = Vec::new();
-        if record.is_none() && settings.address.is_some_and(|address| address.is_ipv6()) {
-            other_iaids.extend([iaid, 0]);
-            for Mac([_, _, tail @ ..]) in &inputs.plan.node_macs {
-                other_iaids.push(u32::from_be_bytes(*tail));
-            }
-        }
+        let is_iaid_unknown =
+            record.is_none() && settings.address.is_some_and(|address| address.is_ipv6());
+        let other_iaids = if is_iaid_unknown { candidate_iaids(iaid, inputs) } else { Vec::new() };
 
         let options = Options {
             hint: settings.hint,
@@ -275,6 +269,16 @@ impl Session {
         }
         Ok(socket)
     }
+}
+
+/// The IAIDs that an IPv6 address without a record may be leased under: our `own`, 0, and the last four bytes of each
+/// node's MAC address.
+fn candidate_iaids(own: u32, inputs: &Inputs) -> Vec<u32> {
+    let mut iaids = vec![own, 0];
+    for Mac([_, _, tail @ ..]) in &inputs.plan.node_macs {
+        iaids.push(u32::from_be_bytes(*tail));
+    }
+    iaids
 }
 
 /// The client's name in the log.

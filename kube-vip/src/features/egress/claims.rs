@@ -81,20 +81,16 @@ pub(super) async fn run(
             scan_at = Instant::now() + SCAN_INTERVAL;
         }
 
-        if let Some(demand) = &demand {
-            // Try the change on a copy first, so that the store is written only if something differs.
-            let mut proposed = entries.clone();
-            claimer.update_claims(&mut proposed, demand, &idle);
-            if proposed != entries
-                && let Err(cause) =
-                    store.update(|latest| claimer.update_claims(latest, demand, &idle)).await
-            {
-                error = Some(format!("cannot claim source ports: {cause}"));
-                // The Nodes may be stale too, so an outage must not count towards removing a claim.
-                claimer.unknown_since.clear();
-                sleep(RETRY).await;
-                continue;
-            }
+        if let Some(demand) = &demand
+            && claimer.would_change(&entries, demand, &idle)
+            && let Err(cause) =
+                store.update(|latest| claimer.update_claims(latest, demand, &idle)).await
+        {
+            error = Some(format!("cannot claim source ports: {cause}"));
+            // The Nodes may be stale too, so an outage must not count towards removing a claim.
+            claimer.unknown_since.clear();
+            sleep(RETRY).await;
+            continue;
         }
 
         tokio::select! {
@@ -140,6 +136,18 @@ impl Claimer {
             self.last = entries;
         }
         all
+    }
+
+    /// Tries [`Self::update_claims`] on a copy of `entries`, so that the store is written only if something differs.
+    fn would_change(
+        &self,
+        entries: &Entries,
+        demand: &Demand,
+        idle: &BTreeMap<IpAddr, Blocks>,
+    ) -> bool {
+        let mut proposed = entries.clone();
+        self.update_claims(&mut proposed, demand, idle);
+        proposed != *entries
     }
 
     /// Presents new blocks as draining while older ones can serve, and returns until when.

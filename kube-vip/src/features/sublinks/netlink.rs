@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::IpAddr;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow};
 use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
@@ -55,18 +55,25 @@ pub(super) async fn create(
         return Ok(Some(if_nametoindex(name)?));
     };
 
+    if error.errno() == Some(libc::EEXIST) && if_nametoindex(name).is_ok() {
+        return Ok(None);
+    }
+    Err(explain_refusal(error, module))
+}
+
+/// Gives the cause and remedy for the kernel's refusal to create a link, whose kind the kernel `module` implements.
+fn explain_refusal(error: NetlinkError, module: &str) -> anyhow::Error {
     match error.errno() {
-        Some(libc::EEXIST) if if_nametoindex(name).is_ok() => Ok(None),
         Some(libc::EEXIST) => {
-            bail!("another link has this VLAN ID; name it in kube-vip.io/serviceInterface")
+            anyhow!("another link has this VLAN ID; name it in kube-vip.io/serviceInterface")
         }
         Some(libc::EOPNOTSUPP) => {
-            bail!("the kernel or the parent does not support it; load the module {module}")
+            anyhow!("the kernel or the parent does not support it; load the module {module}")
         }
         Some(libc::EBUSY) => {
-            bail!("the parent is a port of a bridge or bond; use that interface instead")
+            anyhow!("the parent is a port of a bridge or bond; use that interface instead")
         }
-        _ => Err(error.into()),
+        _ => error.into(),
     }
 }
 

@@ -110,13 +110,7 @@ impl Rules {
 
         for family in [Family::Ipv4, Family::Ipv6] {
             let table = Table { family, name: &self.name };
-            let mut own = Vec::new();
-            for (tunnel, options) in tunnels {
-                let is_of_family = tunnel.config.vip.addr().is_ipv4() == (family == Family::Ipv4);
-                if is_of_family && let Some(device) = tunnel.device {
-                    own.push((tunnel, options, device.index));
-                }
-            }
+            let own = tunnels_of(family, tunnels);
 
             let exists = filter.has(table)?;
             let is_up_to_date = if exists { is_same } else { own.is_empty() };
@@ -129,18 +123,42 @@ impl Rules {
                 batch.delete_table(table);
             }
             if !own.is_empty() {
-                batch.add_table(table, false);
-                for (name, hook) in CHAINS {
-                    batch.add_chain(table, name, Some(hook));
-                }
-            }
-            for (tunnel, options, index) in own {
-                add_tunnel_rules(&mut batch, table, tunnel, options, index);
+                add_table(&mut batch, table, &own);
             }
             filter.change(batch)?;
         }
         Ok(())
     }
+}
+
+/// Adds `table` with its chains and the rules of `tunnels`.
+fn add_table(batch: &mut Batch, table: Table<'_>, tunnels: &[DeviceTunnel<'_>]) {
+    batch.add_table(table, false);
+    for (name, hook) in CHAINS {
+        batch.add_chain(table, name, Some(hook));
+    }
+    for &DeviceTunnel { tunnel, options, index } in tunnels {
+        add_tunnel_rules(batch, table, tunnel, options, index);
+    }
+}
+
+/// A tunnel whose device exists, with the device's interface `index`.
+struct DeviceTunnel<'a> {
+    tunnel: &'a OwnedTunnel,
+    options: &'a TunnelOptions,
+    index: u32,
+}
+
+/// The tunnels that have a device and a VIP of `family`.
+fn tunnels_of(family: Family, tunnels: &Tunnels) -> Vec<DeviceTunnel<'_>> {
+    let mut own = Vec::new();
+    for (tunnel, options) in tunnels {
+        let is_of_family = tunnel.config.vip.addr().is_ipv4() == (family == Family::Ipv4);
+        if is_of_family && let Some(device) = tunnel.device {
+            own.push(DeviceTunnel { tunnel, options, index: device.index });
+        }
+    }
+    own
 }
 
 const fn equals(value: &[u8]) -> Expression<'_> {

@@ -22,10 +22,22 @@ const EVENT_WINDOW: Duration = Duration::from_secs(15);
 /// Failures with shorter gaps are reported once.
 const EPISODE_GAP: Duration = Duration::from_secs(60);
 
+/// A period in which one Service fails for one reason.
 struct Episode {
     since: Instant,
     last: Instant,
     has_event: bool,
+}
+
+impl Episode {
+    fn is_event_due(&self, now: Instant) -> bool {
+        !self.has_event && (SETTLE..EVENT_WINDOW).contains(&(now - self.since))
+    }
+
+    /// A reported episode outlives its failure, so that a quick relapse gets no second event.
+    fn is_current(&self, now: Instant) -> bool {
+        self.last == now || (self.has_event && now < self.last + EPISODE_GAP)
+    }
 }
 
 struct Failure {
@@ -62,29 +74,14 @@ impl ConnectionEvents {
             messages.insert(String::new(), fault.summary());
         }
 
-        let mut failures = failures(&inputs, &monitor.verdicts());
-        for (port, has_retries) in monitor.incomplete_ports() {
-            // On the address's own network, the likelier cause is a scan.
-            let is_off_link = is_off_link(port.address().ip());
-            if (is_off_link || has_retries)
-                && let Some(failure) = lost_replies(&inputs, port, is_off_link)
-            {
-                failures.entry(inputs.name(port)).or_insert(failure);
-            }
-        }
-
+        let failures = all_failures(monitor, &inputs, is_off_link);
         let mut events = Vec::new();
         for (name, Failure { port, reason, note, is_local }) in failures {
             messages.insert(name.to_owned(), note.clone());
             let Some(service) = inputs.service(port) else { continue };
 
-            let episode = self.episodes.entry((Arc::clone(&service.uid), reason));
-            let episode = episode.or_insert(Episode { since: now, last: now, has_event: false });
-            episode.last = now;
-
-            let is_due =
-                !episode.has_event && (SETTLE..EVENT_WINDOW).contains(&(now - episode.since));
-            if is_due && (is_local || desired.news.contains_key(&service.name)) {
+            let episode = self.extend_episode(&service.uid, reason, now);
+            if episode.is_event_due(now) && (is_local || desired.news.contains_key(&service.name)) {
                 episode.has_event = true;
                 let about =
                     Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) };
@@ -92,12 +89,22 @@ impl ConnectionEvents {
             }
         }
 
-        // A reported episode outlives its failure, so that a quick relapse gets no second event.
-        self.episodes.retain(|_, episode| {
-            episode.last == now || (episode.has_event && now < episode.last + EPISODE_GAP)
-        });
+        self.episodes.retain(|_, episode| episode.is_current(now));
         self.log_changes(messages);
         events
+    }
+
+    /// Records that the Service with `uid` fails for `reason` at `now`, and returns that failure's episode.
+    fn extend_episode(
+        &mut self,
+        uid: &Arc<str>,
+        reason: &'static str,
+        now: Instant,
+    ) -> &mut Episode {
+        let entry = self.episodes.entry((Arc::clone(uid), reason));
+        let episode = entry.or_insert(Episode { since: now, last: now, has_event: false });
+        episode.last = now;
+        episode
     }
 
     /// Logs the failures that are new or have changed, and those that have ended.
@@ -117,6 +124,26 @@ impl ConnectionEvents {
 
         self.logged = messages;
     }
+}
+
+/// The [`failures`], and lost replies for the Services that have no other failure.
+fn all_failures<'a>(
+    monitor: &Monitor,
+    inputs: &'a Inputs,
+    is_off_link: impl Fn(IpAddr) -> bool,
+) -> BTreeMap<&'a str, Failure> {
+    let mut failures = failures(inputs, &monitor.verdicts());
+    for (port, has_retries) in monitor.incomplete_ports() {
+        // On the address's own network, the likelier cause is a scan.
+        let is_off_link = is_off_link(port.address().ip());
+        if (is_off_link || has_retries)
+            && let Some(failure) = lost_replies(inputs, port, is_off_link)
+        {
+            failures.entry(inputs.name(port)).or_insert(failure);
+        }
+    }
+
+    failures
 }
 
 /// The most important failure of each Service or load balancer, by name.

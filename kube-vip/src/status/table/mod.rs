@@ -10,8 +10,8 @@ use super::brief::Omitted;
 use super::columns::{Cell, RowCount, Style, Table, not_ready, optional, ready};
 use super::host::{ServerReport, ServerState, ServerStatus};
 use super::model::{
-    BackendPath, BackendState, BackendStatus, ConflictStatus, DataPlaneKind, HealthStatus,
-    PeerPath, Status, VipStatus,
+    BackendPath, BackendState, BackendStatus, ConflictStatus, DataPlaneKind, FrontendStatus,
+    HealthStatus, PeerPath, Status, VipStatus,
 };
 use super::routing;
 use super::services::{ServiceProblem, ServiceStatus};
@@ -257,37 +257,12 @@ fn frontends(
     servers: &ServerReport,
     style: Style,
 ) {
-    let mut columns =
-        vec!["FRONTEND", "ADDRESS", "NODE", "PATH", "STATE", "HEALTH", "SHARE", "PACKETS"];
-    if style.wide {
-        columns.extend(["BYTES", "REPLIES", "REPLY BYTES", "WEIGHT"]);
-    }
-    if !servers.servers.is_empty() {
-        columns.push("OPEN");
-    }
-    columns.push("");
-
-    let mut table = Table::new(&columns);
+    let mut table = Table::new(&frontend_columns(servers, style));
     table.omitted = omitted;
 
     let count = count_formatter(status);
     for frontend in &status.frontends {
-        let address = SocketAddr::new(frontend.address, frontend.port);
-        let mut row = vec![
-            Cell::plain(frontend.name.as_str()),
-            Cell::plain(format!("{address}/{}", frontend.protocol)),
-            blank(),
-            blank(),
-            blank(),
-            blank(),
-            blank(),
-            count(frontend.packets),
-        ];
-        if style.wide {
-            row.push(count(frontend.bytes));
-        }
-        table.row(row);
-
+        table.row(frontend_row(frontend, style, count));
         for backend in &frontend.backends {
             let server =
                 servers.find(&frontend.name, SocketAddr::new(backend.address, backend.port));
@@ -298,6 +273,39 @@ fn frontends(
         }
     }
     table.print(out, style);
+}
+
+/// The headings of the table of frontends.
+fn frontend_columns(servers: &ServerReport, style: Style) -> Vec<&'static str> {
+    let mut columns =
+        vec!["FRONTEND", "ADDRESS", "NODE", "PATH", "STATE", "HEALTH", "SHARE", "PACKETS"];
+    if style.wide {
+        columns.extend(["BYTES", "REPLIES", "REPLY BYTES", "WEIGHT"]);
+    }
+    if !servers.servers.is_empty() {
+        columns.push("OPEN");
+    }
+    columns.push("");
+    columns
+}
+
+/// A frontend's own row, which leaves the columns of backends blank.
+fn frontend_row(frontend: &FrontendStatus, style: Style, count: fn(u64) -> Cell) -> Vec<Cell> {
+    let address = SocketAddr::new(frontend.address, frontend.port);
+    let mut row = vec![
+        Cell::plain(frontend.name.as_str()),
+        Cell::plain(format!("{address}/{}", frontend.protocol)),
+        blank(),
+        blank(),
+        blank(),
+        blank(),
+        blank(),
+        count(frontend.packets),
+    ];
+    if style.wide {
+        row.push(count(frontend.bytes));
+    }
+    row
 }
 
 /// Returns the formatter for packet counts, which only the eBPF data plane has.

@@ -50,6 +50,15 @@ pub(crate) async fn run(
     }
 
     // This Pod is being deleted, so the agent should exit soon.
+    clean_after_exit(run_dir, instance, first_agent).await
+}
+
+/// Cleans up once the agent that started at `first_agent` has exited. Gives up after the grace period.
+async fn clean_after_exit(
+    run_dir: &Path,
+    instance: &str,
+    first_agent: Option<SystemTime>,
+) -> Result<Cleaned> {
     let deadline = Instant::now() + STANDBY_GRACE_PERIOD;
     loop {
         let result = super::run(run_dir, instance).await;

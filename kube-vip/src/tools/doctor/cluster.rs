@@ -304,11 +304,7 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
 
         if let Err(error) = verify_server_name(&ParsedCertificate::try_from(certificate)?, &name) {
             has_alias |= presents_alias(&error, &config.local_peer.id);
-            found.push(Code::CertificateMismatch.condition(
-                server,
-                format!("the certificate of {server} is not valid for {text}, so clients that use this address reject it"),
-                format!("add {text} to kubeadm's apiServer.certSANs and reissue the certificate (K3s and RKE2: --tls-san {text})"),
-            ));
+            found.push(mismatch(server, text));
         }
     }
 
@@ -319,6 +315,19 @@ pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Ve
         }
     }
     Ok(found)
+}
+
+/// The finding that the certificate of `server` is not valid for the address or DNS `name`.
+fn mismatch(server: SocketAddr, name: &str) -> Condition {
+    Code::CertificateMismatch.condition(
+        server,
+        format!(
+            "the certificate of {server} is not valid for {name}, so clients that use this address reject it"
+        ),
+        format!(
+            "add {name} to kubeadm's apiServer.certSANs and reissue the certificate (K3s and RKE2: --tls-san {name})"
+        ),
+    )
 }
 
 /// Whether the certificate has a DNS name beyond those that installers always add. Clients may reach the VIP by it.

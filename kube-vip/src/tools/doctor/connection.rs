@@ -105,27 +105,11 @@ impl Examination {
         running: &Running,
         mut ports: Vec<Port>,
     ) -> anyhow::Result<Self> {
-        // Nothing listens behind the placeholder port of an address that exists only for egress.
-        ports.retain(|port| {
-            let vip = subject.config.vips.get(&port.address().ip());
-            port.address().port() != DISCARD_PORT || vip.is_none_or(|vip| !vip.egress)
-        });
+        ports.retain(|port| !is_egress_placeholder(subject, *port));
         ports.truncate(MAX_TARGETS);
 
         let inputs = running.connections.inputs();
-        let mut peers = BTreeSet::new();
-        let mut remote = Vec::new();
-        for port in &ports {
-            for backend in inputs.backends(*port).into_values() {
-                let prober = inputs.prober(*port, &backend);
-                if running.peers.contains(prober) {
-                    peers.insert(prober.to_owned());
-                } else if prober != inputs.host() && backend.route != Route::Proxy {
-                    remote.push((*port, backend));
-                }
-            }
-        }
-        remote.truncate(MAX_TARGETS);
+        let Probers { peers, remote } = Probers::of(&ports, &inputs, running);
 
         let segments = foreign_vip_segments(subject, running, &ports);
         let addresses = Vec::from_iter(segments.keys().copied());
@@ -330,6 +314,39 @@ impl Examination {
             (_, Some(node)) => format!("{} on {node}", backend.address),
             (_, None) => backend.address.to_string(),
         }
+    }
+}
+
+/// Whether `port` is the placeholder of an address that exists only for egress, behind which nothing listens.
+fn is_egress_placeholder(subject: &Subject, port: Port) -> bool {
+    let vip = subject.config.vips.get(&port.address().ip());
+    port.address().port() == DISCARD_PORT && vip.is_some_and(|vip| vip.egress)
+}
+
+/// Who probes the backends on other hosts.
+struct Probers {
+    /// The peers whose agents probe their own backends.
+    peers: BTreeSet<String>,
+    /// The backends that no agent probes, so that this host does it remotely.
+    remote: Vec<(Port, Backend)>,
+}
+
+impl Probers {
+    fn of(ports: &[Port], inputs: &Inputs, running: &Running) -> Self {
+        let mut peers = BTreeSet::new();
+        let mut remote = Vec::new();
+        for port in ports {
+            for backend in inputs.backends(*port).into_values() {
+                let prober = inputs.prober(*port, &backend);
+                if running.peers.contains(prober) {
+                    peers.insert(prober.to_owned());
+                } else if prober != inputs.host() && backend.route != Route::Proxy {
+                    remote.push((*port, backend));
+                }
+            }
+        }
+        remote.truncate(MAX_TARGETS);
+        Self { peers, remote }
     }
 }
 

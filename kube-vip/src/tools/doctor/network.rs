@@ -14,6 +14,7 @@ use crate::sources::duplicates::{self, Segment};
 use crate::sources::health::half_open;
 use crate::sources::neighbours;
 use crate::status::{Code, Condition, HOST, Severity, Topic, diagnosis};
+use crate::view::Mac;
 
 /// Allows for one retransmitted SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +40,7 @@ pub(super) fn truncation(topic: Topic, total: usize) -> Option<Condition> {
 
 /// Asks the link for VIPs that only this host or a peer may use.
 pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
-    let Subject { config, links, running, kubernetes } = subject;
+    let Subject { config, links, running, .. } = subject;
     let mut targets = Vec::new();
     for vip in config.vips.addresses() {
         if running.as_ref().is_none_or(|running| running.owned.contains(vip))
@@ -56,26 +57,32 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Conditio
     let allowed_peers = if peers_may_answer { &config.remote_peers[..] } else { &[] };
     let allowed = allowed_peers.iter().flat_map(|peer| peer.addresses.clone()).collect();
 
-    // A host that is about to join may not know the current owner.
-    let knows_peers =
-        running.is_some() || (kubernetes.is_none() && config.election.vrrp().is_none());
     for (vip, mac) in duplicates::find_in_use(targets, allowed).await? {
         if links.values().any(|link| link.mac == mac) {
             continue;
         }
 
-        let fix = if config.election.vrrp().is_some() && running.is_some() {
-            diagnosis::TWO_MASTERS.to_owned()
-        } else {
-            format!(
-                "unless {mac} is the VIP's current owner, run there: ip address del {vip} dev INTERFACE"
-            )
-        };
-        let condition =
-            Code::VirtualIPConflict.condition(vip, format!("{mac} answers for {vip}"), fix);
-        found.push(condition.error_if(knows_peers));
+        found.push(conflict(subject, vip, mac));
     }
     Ok(found)
+}
+
+/// The finding that another device, with the address `mac`, answers for `vip`.
+fn conflict(subject: &Subject, vip: IpAddr, mac: Mac) -> Condition {
+    let Subject { config, running, kubernetes, .. } = subject;
+    let fix = if config.election.vrrp().is_some() && running.is_some() {
+        diagnosis::TWO_MASTERS.to_owned()
+    } else {
+        format!(
+            "unless {mac} is the VIP's current owner, run there: ip address del {vip} dev INTERFACE"
+        )
+    };
+    let condition = Code::VirtualIPConflict.condition(vip, format!("{mac} answers for {vip}"), fix);
+
+    // A host that is about to join may not know the current owner.
+    let knows_peers =
+        running.is_some() || (kubernetes.is_none() && config.election.vrrp().is_none());
+    condition.error_if(knows_peers)
 }
 
 /// The network segment on which this host can ask for a VIP.

@@ -31,14 +31,8 @@ pub fn explain(
     );
 
     let vip = status.vips.iter().find(|vip| vip.address == packet.destination.ip());
-    let first_uplink = status.uplinks.first().map(|uplink| &uplink.name);
-    let interface =
-        vip.map(|vip| &vip.interface).or(first_uplink).context("the agent has no uplink")?;
-    let index = if_nametoindex(interface.as_str()).with_context(|| {
-        format!(
-            "interface {interface} not found: run this command in the agent's network namespace"
-        )
-    })?;
+    let interface = arrival_interface(status, vip)?;
+    let index = interface_index(interface)?;
     let own_mac = live.own_mac(index)?;
     let own_mac =
         own_mac.with_context(|| format!("no eBPF program is attached to {interface} yet"))?;
@@ -63,6 +57,24 @@ pub fn explain(
         way: names.decision(&outcome, interface)?,
         interface: interface.clone(),
         counters: outcome.counted,
+    })
+}
+
+/// The interface on which the packet arrives: that of its `vip`, or else the first uplink.
+fn arrival_interface<'a>(
+    status: &'a Status,
+    vip: Option<&'a VipStatus>,
+) -> anyhow::Result<&'a String> {
+    let first_uplink = status.uplinks.first().map(|uplink| &uplink.name);
+    vip.map(|vip| &vip.interface).or(first_uplink).context("the agent has no uplink")
+}
+
+/// The index of one of the agent's interfaces, which exists only in the agent's network namespace.
+fn interface_index(interface: &str) -> anyhow::Result<u32> {
+    if_nametoindex(interface).with_context(|| {
+        format!(
+            "interface {interface} not found: run this command in the agent's network namespace"
+        )
     })
 }
 

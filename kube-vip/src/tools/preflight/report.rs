@@ -102,21 +102,7 @@ impl Report {
             ));
         }
 
-        let port = manager.peer_port;
-        report.not_checked = vec![
-            "whether the pool is on the nodes' network, and no other device uses it".to_owned(),
-            format!("whether the nodes reach each other on TCP and UDP port {port}"),
-            "whether the nodes have the image, and can load its eBPF programs".to_owned(),
-            "whether firewalls, switches and hypervisors pass the traffic".to_owned(),
-        ];
-        for balancer in &report.balancers {
-            if balancer.state == State::Suspected {
-                let name = &balancer.name;
-                report.not_checked.push(format!(
-                    "whether {name} answers for its addresses; if not, agents serve its Services"
-                ));
-            }
-        }
+        report.not_checked = open_questions(&report.balancers, manager.peer_port);
         report
     }
 
@@ -128,35 +114,9 @@ impl Report {
         let mut out = self.cluster.render();
         let style = Style { wide: true, ..style };
 
-        let mut table = Table::new(&["OTHER BALANCER", "STATE", "EVIDENCE"]);
-        for Balancer { name, state, evidence } in &self.balancers {
-            table.row([Cell::plain(name), word(state), Cell::plain(evidence)]);
-        }
-        table.print(&mut out, style);
-        if self.balancers.is_empty() {
-            out.push_str("No other load balancer was found.\n\n");
-        }
-
-        let mut table = Table::new(&["SERVICE", "ADDRESSES", "ACTION", "REASON"]);
-        for Service { name, addresses, action, reason } in &self.services {
-            let addresses = if addresses.is_empty() { "-".to_owned() } else { join(addresses) };
-            table.row([
-                Cell::plain(name),
-                Cell::plain(addresses),
-                word(action),
-                Cell::plain(reason),
-            ]);
-        }
-        table.print(&mut out, style);
-        if let Some(class) = &self.required_class {
-            let _ = writeln!(out, "A new Service needs loadBalancerClass: {}\n", printable(class));
-        }
-
-        let mut table = Table::new(&["OBJECT", "NAME", "ACTION"]);
-        for Object { kind, name, action } in &self.objects {
-            table.row([Cell::plain(kind), Cell::plain(name), word(action)]);
-        }
-        table.print(&mut out, style);
+        self.render_balancers(&mut out, style);
+        self.render_services(&mut out, style);
+        self.render_objects(&mut out, style);
 
         out.push_str("Only an agent can find out (run `kubectl vip doctor` after installing):\n");
         for question in &self.not_checked {
@@ -172,6 +132,64 @@ impl Report {
         }
         out
     }
+
+    /// Appends the table of other load balancers, or says that there are none.
+    fn render_balancers(&self, out: &mut String, style: Style) {
+        let mut table = Table::new(&["OTHER BALANCER", "STATE", "EVIDENCE"]);
+        for Balancer { name, state, evidence } in &self.balancers {
+            table.row([Cell::plain(name), word(state), Cell::plain(evidence)]);
+        }
+        table.print(out, style);
+        if self.balancers.is_empty() {
+            out.push_str("No other load balancer was found.\n\n");
+        }
+    }
+
+    /// Appends the table of Services, and the class that a new one needs.
+    fn render_services(&self, out: &mut String, style: Style) {
+        let mut table = Table::new(&["SERVICE", "ADDRESSES", "ACTION", "REASON"]);
+        for Service { name, addresses, action, reason } in &self.services {
+            let addresses = if addresses.is_empty() { "-".to_owned() } else { join(addresses) };
+            table.row([
+                Cell::plain(name),
+                Cell::plain(addresses),
+                word(action),
+                Cell::plain(reason),
+            ]);
+        }
+        table.print(out, style);
+        if let Some(class) = &self.required_class {
+            let _ = writeln!(out, "A new Service needs loadBalancerClass: {}\n", printable(class));
+        }
+    }
+
+    /// Appends the table of the objects that installing would create, change or keep.
+    fn render_objects(&self, out: &mut String, style: Style) {
+        let mut table = Table::new(&["OBJECT", "NAME", "ACTION"]);
+        for Object { kind, name, action } in &self.objects {
+            table.row([Cell::plain(kind), Cell::plain(name), word(action)]);
+        }
+        table.print(out, style);
+    }
+}
+
+/// What only an agent can find out, given the other load `balancers` and the agents' peer `port`.
+fn open_questions(balancers: &[Balancer], port: u16) -> Vec<String> {
+    let mut questions = vec![
+        "whether the pool is on the nodes' network, and no other device uses it".to_owned(),
+        format!("whether the nodes reach each other on TCP and UDP port {port}"),
+        "whether the nodes have the image, and can load its eBPF programs".to_owned(),
+        "whether firewalls, switches and hypervisors pass the traffic".to_owned(),
+    ];
+    for balancer in balancers {
+        if balancer.state == State::Suspected {
+            let name = &balancer.name;
+            questions.push(format!(
+                "whether {name} answers for its addresses; if not, agents serve its Services"
+            ));
+        }
+    }
+    questions
 }
 
 impl Cluster {

@@ -31,12 +31,7 @@ pub(super) async fn check(
     let admitted =
         preview_admission(server, &proposal.manager, nodes, &foresight.services, policy).await;
 
-    let mut ours = BTreeSet::new();
-    for name in foresight.services.keys() {
-        if reason_to_leave(subject, foresight, name).is_none() {
-            ours.insert(name.clone());
-        }
-    }
+    let ours = own_services(subject, foresight);
 
     // With MetalLB's objects, addresses stay where its rules have put them.
     let mut allocation = Preview::default();
@@ -65,6 +60,17 @@ pub(super) async fn check(
         super::pools::check_reserved(policy, address, report);
     }
     check_network_policies(subject, foresight, &ours, report).await
+}
+
+/// The names of the Services that the agents would not leave to others.
+fn own_services(subject: &Subject<'_>, foresight: &Foresight) -> BTreeSet<Name> {
+    let mut ours = BTreeSet::new();
+    for name in foresight.services.keys() {
+        if reason_to_leave(subject, foresight, name).is_none() {
+            ours.insert(name.clone());
+        }
+    }
+    ours
 }
 
 /// Why the agents would not serve a Service; `None` if it would be theirs.

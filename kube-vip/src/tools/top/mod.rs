@@ -10,7 +10,8 @@ use serde::Serialize;
 
 use crate::status::host::{ServerReport, ServerState};
 use crate::status::{
-    BackendState, BackendStatus, Condition, DataPlaneKind, FrontendStatus, HandshakeStatus, Status,
+    BackendState, BackendStatus, Condition, DataPlaneKind, FrontendStatus, HandshakeStatus,
+    ProxyStatus, Status,
 };
 use crate::text::words::printable;
 
@@ -93,12 +94,7 @@ impl Sample {
 
         for proxy in status.proxies.iter().filter(|proxy| proxy.listening) {
             let name = format!("{} {}/tcp", proxy.name, SocketAddr::new(proxy.address, proxy.port));
-            let ready =
-                proxy.backends.iter().filter(|backend| backend.state == BackendState::Ready);
-
-            let row = services.entry(name).or_default();
-            row.detail = format!("{}/{}", ready.count(), proxy.backends.len());
-            row.requests = vec![("received", proxy.requests), ("failed", proxy.failed)];
+            services.entry(name).or_default().set_proxy(proxy);
         }
 
         Self { time, tables, problem: worst_problem(status, conditions) }
@@ -150,6 +146,13 @@ fn worst_problem(status: &Status, conditions: &[Condition]) -> Option<String> {
 }
 
 impl Counters {
+    /// Records how many of the proxy's backends are ready, and its request totals.
+    fn set_proxy(&mut self, proxy: &ProxyStatus) {
+        let ready = proxy.backends.iter().filter(|backend| backend.state == BackendState::Ready);
+        self.detail = format!("{}/{}", ready.count(), proxy.backends.len());
+        self.requests = vec![("received", proxy.requests), ("failed", proxy.failed)];
+    }
+
     fn of_frontend(frontend: &FrontendStatus, status: &Status) -> Self {
         // A delegated port lists the service proxy too, under its own address.
         let is_proxy = |backend: &BackendStatus| {

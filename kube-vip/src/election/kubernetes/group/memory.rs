@@ -38,6 +38,11 @@ struct Agent {
 }
 
 impl Memory {
+    /// The time until the next save, which is longer while a new agent could read the Leases from the API server.
+    fn save_interval(&self) -> Duration {
+        if self.is_published && self.outage.is_none() { ROUND } else { 2 * BEAT }
+    }
+
     /// Gives a new `directory` and `group` what the previous agent knew.
     pub(super) fn restore(self, directory: &mut Directory, group: &mut Group) {
         directory.is_published = self.is_published;
@@ -95,9 +100,7 @@ pub(super) async fn save(
     let mut saved = Memory::default();
     let mut has_warned = false;
     loop {
-        // While the API server answers, a new agent reads the Leases there.
-        let interval = if saved.is_published && saved.outage.is_none() { ROUND } else { 2 * BEAT };
-        let deadline = beat::after(Instant::now(), interval);
+        let deadline = beat::after(Instant::now(), saved.save_interval());
         let is_last = timeout_at(deadline, &mut end).await.is_ok();
 
         let memory = {

@@ -94,10 +94,7 @@ impl Follower {
             if egress.services.is_empty() {
                 return;
             }
-            if !egress.services.keys().eq(&self.services) {
-                self.services = egress.services.keys().cloned().collect();
-                self.slice_watch = Some(api.endpoints(self.services.clone()));
-            }
+            self.watch_slices(api, &egress);
 
             let includes_unselected = *is_strict.borrow_and_update();
             let interval =
@@ -126,6 +123,14 @@ impl Follower {
                 () = sleep_until(list_at), if polls => {}
                 () = macs.due() => {}
             }
+        }
+    }
+
+    /// Restarts the watch of EndpointSlices if the set of Services with egress has changed.
+    fn watch_slices(&mut self, api: &NodePods, egress: &Egress) {
+        if !egress.services.keys().eq(&self.services) {
+            self.services = egress.services.keys().cloned().collect();
+            self.slice_watch = Some(api.endpoints(self.services.clone()));
         }
     }
 
