@@ -398,7 +398,7 @@ mod tests {
             let config = Arc::new(Config::parse(text, "test", "a").unwrap());
 
             let mut balancer = config.load_balancers[0].clone();
-            let mut pod = balancer.backends[0].clone();
+            let mut pod = balancer.backends[0];
             pod.node = Some("b".into());
             balancer.backends = [pod].into();
             let mut ports = ServicePorts::new();
