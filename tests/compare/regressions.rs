@@ -85,8 +85,9 @@ fn with_a_lease_for_each_service() -> Result<()> {
             // An agent that restarts beside a dead node avoids it.
             "routed/v6; 0 start n1/a blue; 0 start n3/c blue; 2+13 silence n3; 2.8+0 stop-agent n1",
             // The segments of a silent node's connections visit no data plane that lacks their port.
-            "link/v4; 0 start n2/a blue; 0 set externalTrafficPolicy=Local; 1+4 set type=NodePort; \
-             13 start n1/a blue; 22 set label=changed; 3+17 stop-agent n1; 15.5+2.5 silence n2",
+            "link/v4 routed/v4; 0 start n2/a blue; 0 set externalTrafficPolicy=Local; \
+             0.5+6 set type=NodePort; 15.6 start n1/a blue; 20 set label=changed; \
+             5+14 stop-agent n1; 15.5+3 silence n2",
         ],
     )
 }
