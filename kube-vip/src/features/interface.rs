@@ -1,6 +1,6 @@
 //! What an optional feature gives the agent, and what it gets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -202,4 +202,19 @@ impl Applied<'_> {
     pub(super) fn selects<'s>(&self, services: impl IntoIterator<Item = &'s String>) -> bool {
         self.selection.is_none_or(|names| services.into_iter().any(|name| names.contains(name)))
     }
+}
+
+/// Stores the value, but notifies the receivers only if it differs from the old one. Returns whether it does.
+pub(super) fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, new: T) -> bool {
+    sender.send_if_modified(|value| {
+        let old = std::mem::replace(value, new);
+        old != *value
+    })
+}
+
+pub(super) fn insert_or_remove<T>(map: &mut BTreeMap<String, T>, key: String, value: Option<T>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
 }

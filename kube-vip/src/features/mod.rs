@@ -15,10 +15,7 @@ pub mod upnp;
 mod vip_routes;
 pub mod wireguard;
 
-use std::collections::BTreeMap;
-
 use anyhow::Result;
-use tokio::sync::watch;
 
 use self::interface::Registration;
 pub(crate) use self::interface::{Applied, ClusterAccess, Feature, Gauge, PoolInputs, Startup};
@@ -37,19 +34,4 @@ pub(crate) fn start(mut startup: Startup<'_>) -> Result<Vec<Box<dyn Feature>>> {
         }
     }
     Ok(features)
-}
-
-/// Stores the value, but notifies the receivers only if it differs from the old one. Returns whether it does.
-fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, new: T) -> bool {
-    sender.send_if_modified(|value| {
-        let old = std::mem::replace(value, new);
-        old != *value
-    })
-}
-
-fn insert_or_remove<T>(map: &mut BTreeMap<String, T>, key: String, value: Option<T>) {
-    match value {
-        Some(value) => map.insert(key, value),
-        None => map.remove(&key),
-    };
 }

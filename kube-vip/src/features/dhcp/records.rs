@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::record::Record;
-use crate::features::insert_or_remove;
+use crate::features::interface::insert_or_remove;
 
 const PREFIX: &str = "dhcp.kube-vip.io/";
 

@@ -19,7 +19,7 @@ use super::socket::{self, Listener};
 use super::window::Window;
 use super::{Inputs, Report, now};
 use crate::config::{DhcpBindings, DhcpClient};
-use crate::features::send_if_changed;
+use crate::features::interface::send_if_changed;
 use crate::linux::{PacketSocket, Wire as _, frames};
 
 /// 80 messages per second: switches with DHCP snooping commonly shut a port down above 100.

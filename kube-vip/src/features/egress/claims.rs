@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
 use super::{conntrack, record};
-use crate::features::send_if_changed;
+use crate::features::interface::send_if_changed;
 use crate::plan::egress::{Demand, allocate};
 use crate::view::{Blocks, EgressPorts, PortClaim};
 

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::interface::send_if_changed;
 use super::interface::{Feature, Registration, Startup, register};
-use super::send_if_changed;
 use crate::drivers::{Driver, Outcome, Transition};
 use crate::plan::stranded_services;
 use crate::status::Code;

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::features::insert_or_remove;
+use crate::features::interface::insert_or_remove;
 use crate::instance::tag;
 
 /// All records must fit in the 256 KiB of one object's annotations.

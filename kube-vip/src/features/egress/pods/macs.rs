@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::features::send_if_changed;
+use crate::features::interface::send_if_changed;
 use crate::sources::neighbours::{self, Hops};
 use crate::view::{EgressPod, Hop, Mac};
 

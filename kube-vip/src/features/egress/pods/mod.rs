@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use self::macs::Macs;
 use crate::config::Egress;
-use crate::features::send_if_changed;
+use crate::features::interface::send_if_changed;
 use crate::view::EgressPods;
 
 /// The shortest and longest time between two lists, where Pods cannot be watched. A Pod that was never ready can end

@@ -13,7 +13,7 @@ use kube_vip_kubernetes::services::Name;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::features::send_if_changed;
+use crate::features::interface::send_if_changed;
 use crate::view::{EgressPod, EgressPods, Mac};
 
 #[derive(Clone, PartialEq, Deserialize, Serialize)]
