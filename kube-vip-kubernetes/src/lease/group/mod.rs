@@ -501,6 +501,12 @@ impl Group {
         self.members.has_api(now, None)
     }
 
+    /// Whether an agent is heard without the API server, while this one reaches it.
+    #[doc(hidden)]
+    pub fn is_outdated(&self, now: Duration, node: &str) -> bool {
+        self.has_api() && self.members.is_live(now, node) && !self.members.reaches_api(node)
+    }
+
     /// Whether an agent's messages arrive.
     pub fn hears(&self, now: Duration, node: &str) -> bool {
         self.members.is_live(now, node)

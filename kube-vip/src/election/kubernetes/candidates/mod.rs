@@ -311,11 +311,28 @@ impl Candidates {
     }
 
     fn assign_leases(&mut self) {
+        let outdated = self.outdated_peers();
+        if let Some(rebalancer) = &mut self.assignment.rebalancer {
+            rebalancer.outdated_peers = outdated;
+        }
+
         let store = &self.candidacy.by;
         let participations = self.assignment.participations(store, |lease| {
             self.candidates.get(&store.key(lease.clone()))?.holder()
         });
         self.set_participations(participations);
+    }
+
+    /// See [`Rebalancer::outdated_peers`]. Any other node competes anyway, and wins against those peers.
+    fn outdated_peers(&self) -> BTreeSet<String> {
+        let is_spared = self.assignment.rebalancer.as_ref().is_some_and(Rebalancer::is_spared);
+        if !is_spared {
+            return BTreeSet::new();
+        }
+        let Some(group) = self.group() else { return BTreeSet::new() };
+
+        let peers = self.assignment.placement.peers.iter();
+        peers.filter(|peer| group.is_outdated(peer)).cloned().collect()
     }
 
     /// Lets the health of this node's API server decide about the main Lease.

@@ -372,6 +372,11 @@ impl AgentGroup {
         self.shared.group.with(|group| group.misses(now(), node))
     }
 
+    /// Whether an agent is heard without the API server, while this one reaches it.
+    pub(super) fn is_outdated(&self, node: &str) -> bool {
+        self.shared.group.with(|group| group.is_outdated(now(), node))
+    }
+
     /// Whether an agent whose frames used to arrive is no longer heard.
     pub(crate) fn has_lost(&self, node: &str) -> bool {
         self.shared
