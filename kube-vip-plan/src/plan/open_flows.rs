@@ -14,7 +14,7 @@ pub struct OpenFlows {
     pub unattended: BTreeSet<String>,
     /// The hosts that may have connections to Pods which this host has missed.
     pub ahead: BTreeSet<String>,
-    /// The silent hosts that a frontend has given up, while other frontends still wait for them.
+    /// The hosts that a frontend has given up, while other frontends still wait for them.
     pub lost: BTreeMap<TransportAddr, BTreeSet<String>>,
     /// The ports that return from a service proxy which dropped their traffic. Their UDP flows start afresh.
     pub dropped_by_proxy: BTreeSet<TransportAddr>,
@@ -39,6 +39,12 @@ impl OpenFlows {
                 for port in control_plane_ports(view) {
                     flows.lost.entry(port).or_default().extend(paths_to(dataplane, id));
                 }
+            }
+        }
+
+        for (port, hosts) in view.lost_sessions() {
+            for host in hosts {
+                flows.lost.entry(*port).or_default().extend(paths_to(dataplane, host));
             }
         }
 

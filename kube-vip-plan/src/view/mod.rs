@@ -29,7 +29,9 @@ pub use self::served::Served;
 pub use self::service_proxy::ProxyPorts;
 #[doc(hidden)]
 pub use self::stateful_paths::{StatefulPaths, StatefulSides};
-pub use self::transient::{LastOwned, OutdatedPorts, Silence, SilentHost, SilentHosts};
+pub use self::transient::{
+    LastOwned, LostSessions, OutdatedPorts, Silence, SilentHost, SilentHosts,
+};
 use crate::config::{self, Config, HealthCheck, HttpProbe, ServicePorts};
 
 /// The input of the plan.

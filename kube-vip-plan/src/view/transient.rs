@@ -16,6 +16,10 @@ pub type SilentHosts = BTreeMap<String, SilentHost>;
 /// For each peer without an agent, the Service ports whose changes its data plane has missed.
 pub type OutdatedPorts = BTreeMap<String, BTreeSet<TransportAddr>>;
 
+/// For each UDP port, the peers without an agent that have none of the Pods left which their data plane knows.
+#[doc(hidden)]
+pub type LostSessions = BTreeMap<TransportAddr, BTreeSet<String>>;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SilentHost {
@@ -118,6 +122,19 @@ impl View {
     pub fn set_outdated_ports(&mut self, ports: OutdatedPorts) {
         if ports != *self.outdated_ports() {
             self.set_observation(ports);
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn lost_sessions(&self) -> &LostSessions {
+        static NONE: LostSessions = LostSessions::new();
+        self.config.features.data.get().unwrap_or(&NONE)
+    }
+
+    #[doc(hidden)]
+    pub fn set_lost_sessions(&mut self, sessions: LostSessions) {
+        if sessions != *self.lost_sessions() {
+            self.set_observation(sessions);
         }
     }
 

@@ -16,14 +16,17 @@ use kube_vip_base::{Change, Symbol};
 use kube_vip_common::hash;
 
 use super::ahead::Mismatch;
-use crate::config::{LoadBalancer, Peer, ServicePorts, TransportAddr};
-use crate::view::{OutdatedPorts, Probe, Probes, View};
+use crate::config::{LoadBalancer, Peer, Protocol, ServicePorts, TransportAddr};
+use crate::view::{LostSessions, OutdatedPorts, Probe, Probes, View};
 
 /// An agent sets the clock of its data plane every second.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An exiting agent stops following Pods this long before it stops its clock.
 const MARGIN: Duration = Duration::from_secs(2);
+
+/// An agent may run for this long after it has last set the clock.
+const LAST_TICK: Duration = Duration::from_secs(1);
 
 /// Peers are given up after 30 s. By then the plan must know even of those that have missed nothing.
 const LONG_ABSENCE: Duration = Duration::from_secs(25);
@@ -54,12 +57,15 @@ pub(super) struct StalePeers {
     /// Some peer still gets connections, although its agent is gone.
     has_absent_agent: bool,
     outdated: OutdatedPorts,
+    lost_sessions: LostSessions,
 }
 
 struct PortChange {
     at: Instant,
     /// The node's digest after all changes of that time.
     digest: u64,
+    /// When the unconfirmed changes have added each of the node's present Pods. Only for UDP.
+    new_pods: BTreeMap<IpAddr, Instant>,
 }
 
 impl StalePeers {
@@ -85,8 +91,11 @@ impl StalePeers {
         self.add_long_absences(&mut outdated, view, probes, now);
         self.add_starting_agents(&mut outdated, view, probes, reported, now);
 
-        let previous = std::mem::replace(&mut self.outdated, outdated);
-        previous != self.outdated
+        let lost_sessions = self.lost_sessions(&outdated, view, probes);
+        let has_changed = outdated != self.outdated || lost_sessions != self.lost_sessions;
+        self.outdated = outdated;
+        self.lost_sessions = lost_sessions;
+        has_changed
     }
 
     /// Whether a change must be judged before it is planned. A data plane that lacks a port must never get into its
@@ -104,9 +113,10 @@ impl StalePeers {
     pub(super) fn record_changes(&mut self, ports: &ServicePorts, now: Instant) {
         let previous = self.ports.replace(ports.clone());
         let is_first = previous.is_none();
+        let previous = previous.unwrap_or_default();
 
         let mut changed = BTreeSet::new();
-        for Change { key: port, old, new } in previous.unwrap_or_default().changes(ports) {
+        for Change { key: port, old, new } in previous.changes(ports) {
             let before = old.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
             let after = new.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
             if after.is_empty() {
@@ -125,8 +135,16 @@ impl StalePeers {
         }
 
         for (node, port) in changed {
-            let change = PortChange { at: now, digest: self.digests[&node] };
-            self.changes.entry(node).or_default().insert(port, change);
+            let changes = self.changes.entry(node).or_default();
+            let mut new_pods =
+                changes.remove(&port).map(|change| change.new_pods).unwrap_or_default();
+
+            let before = udp_pods(&previous, &port, &node);
+            let after = udp_pods(ports, &port, &node);
+            new_pods.retain(|pod, _| after.contains(pod));
+            new_pods.extend(after.difference(&before).map(|pod| (*pod, now)));
+
+            changes.insert(port, PortChange { at: now, digest: self.digests[&node], new_pods });
         }
     }
 
@@ -295,7 +313,41 @@ impl StalePeers {
         }
     }
 
+    /// The outdated peers on which all Pods of a UDP port have started after the agent has stopped. Their data planes
+    /// would lead the port's sessions to Pods that are gone.
+    fn lost_sessions(
+        &self,
+        outdated: &OutdatedPorts,
+        view: &View,
+        probes: &Probes,
+    ) -> LostSessions {
+        let mut lost = LostSessions::new();
+        for (node, changes) in &self.changes {
+            let Some(peer) = view.config.remote_peer(node) else { continue };
+            let Some((answered, age)) = last_answer(peer, probes) else { continue };
+            if !outdated.contains_key(&peer.id) || age < AGENT_TIMEOUT {
+                continue;
+            }
+
+            for (port, change) in changes {
+                // The agent last set the clock at `answered - age`.
+                let is_missed = |pod: &IpAddr| {
+                    change
+                        .new_pods
+                        .get(pod)
+                        .is_some_and(|added| answered + LAST_TICK < *added + age)
+                };
+                let pods = udp_pods(&view.ports, port, node);
+                if !pods.is_empty() && pods.iter().all(is_missed) {
+                    lost.entry(*port).or_default().insert(peer.id.clone());
+                }
+            }
+        }
+        lost
+    }
+
     pub(super) fn add_to(&self, view: &mut View) {
+        view.set_lost_sessions(self.lost_sessions.clone());
         view.set_outdated_ports(self.outdated.clone());
     }
 }
@@ -331,6 +383,20 @@ fn reported_digest(peer: &Peer, reported: &ReportedDigests) -> Option<u64> {
 fn has_other_host(view: &View, port: &TransportAddr, node: &str) -> bool {
     let Some(balancer) = view.ports.get(port) else { return false };
     ready_endpoints(port, balancer).iter().any(|(host, _)| &**host != node)
+}
+
+/// The addresses of a UDP port's Pods on a node, including terminating ones. Empty for another protocol.
+fn udp_pods(ports: &ServicePorts, port: &TransportAddr, node: &str) -> BTreeSet<IpAddr> {
+    let (vip, _, Protocol::Udp) = port else { return BTreeSet::new() };
+    let Some(balancer) = ports.get(port) else { return BTreeSet::new() };
+
+    let mut pods = BTreeSet::new();
+    for pod in balancer.backends.iter() {
+        if pod.node.as_deref() == Some(node) && pod.address.is_ipv4() == vip.is_ipv4() {
+            pods.insert(pod.address);
+        }
+    }
+    pods
 }
 
 fn hosts(endpoints: &BTreeSet<(Symbol, u64)>) -> BTreeSet<Symbol> {
