@@ -86,6 +86,17 @@ fn connections_to_a_service_outlast_absent_nodes_and_agents() -> Result<()> {
 }
 
 #[test]
+fn a_node_with_outdated_pods_draws_no_clients() -> Result<()> {
+    run(
+        &[],
+        &[
+            ("a replaced Pod without an agent", restarts::replaced_pod_without_agent),
+            ("a cordon beside a node without the API", withdrawal::cordon_beside_node_without_api),
+        ],
+    )
+}
+
+#[test]
 fn sessions_and_records_last_as_under_kube_proxy() -> Result<()> {
     run(
         &[("vip_maxflows", "500000")],

@@ -185,6 +185,27 @@ pub(super) fn absent_agent(cluster: &mut Services) -> Result<()> {
     meanwhile.expect_unbroken().context("opened while it was away")
 }
 
+pub(super) fn replaced_pod_without_agent(cluster: &mut Services) -> Result<()> {
+    let SinglePod { node, pod, .. } = serve_single_pod(cluster)?;
+    let sessions = Sessions::open(cluster.lab.host("c1"), &web().map(|vip| (vip, 80).into()))?;
+    // By then the sessions are reported to the owner.
+    sleep(SETTLE_TIME);
+    sessions.expect_kept()?;
+
+    cluster.agent(&node).stop()?;
+    sleep(SETTLE_TIME);
+    let successor = cluster.run_pod(&node, "web")?;
+    sleep(SETTLE_TIME);
+    sessions.expect_kept().context("while the old Pod runs")?;
+
+    cluster.end_pod(&pod)?;
+    let result = sessions.expect_at(&successor);
+
+    cluster.agent(&node).restart()?;
+    result?;
+    expect_served(cluster)
+}
+
 pub(super) fn owner_beside_node_without_programs(cluster: &mut Services) -> Result<()> {
     // Segments visit a slot's previous hosts in the order of their names, so this one comes before the Pod's node.
     let owner = serve_on_all_nodes(cluster)?;

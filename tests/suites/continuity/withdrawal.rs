@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{
     SETTLE_TIME, SinglePod, TIMEOUT, WEB, annotation, expect_served, kill_and_restart,
-    leave_to_proxy, patch, serve_on_all_nodes, serve_single_pod, web,
+    leave_to_proxy, other_node, patch, serve_on_all_nodes, serve_single_pod, web,
 };
 use crate::services::sessions::Sessions;
 
@@ -183,6 +183,28 @@ pub(super) fn cordon_with_local_client(cluster: &mut Services) -> Result<()> {
     drop(sessions);
     cluster.lab.owner_other_than(&owner, web()[0])?;
     set_cordoned(cluster, &owner, false)
+}
+
+pub(super) fn cordon_beside_node_without_api(cluster: &mut Services) -> Result<()> {
+    let owner = serve_on_all_nodes(cluster)?;
+    let outdated = other_node(&owner);
+    let third = cluster.node_names().into_iter().find(|node| *node != owner && node != outdated);
+    let cordoned = third.context("no third node")?;
+
+    set_cordoned(cluster, &cordoned, true)?;
+    cluster.lab.partition(&[outdated], &["x1"])?;
+    cluster.agent(outdated).wait_until("an outage", |status| {
+        status["kubernetes"]["outage"]["seconds"].as_u64() >= Some(3)
+    })?;
+
+    cluster.lab.unplug(&owner)?;
+    let successor = cluster.owner_other_than(web()[0], &owner);
+
+    cluster.lab.plug_in(&owner)?;
+    cluster.lab.heal()?;
+    set_cordoned(cluster, &cordoned, false)?;
+    ensure!(successor? == cordoned, "{outdated} has taken over without the API server");
+    expect_served(cluster)
 }
 
 pub(super) fn cordon_with_proxied_port(cluster: &mut Services) -> Result<()> {

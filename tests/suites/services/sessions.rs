@@ -129,7 +129,7 @@ impl Sessions {
         Ok(ends)
     }
 
-    fn expect_at(&self, pod: &str) -> Result<()> {
+    pub(crate) fn expect_at(&self, pod: &str) -> Result<()> {
         for (socket, _) in &self.0 {
             let backend = ask(socket)?;
             ensure!(backend == pod, "the session {socket:?} reached {backend} instead of {pod}");
