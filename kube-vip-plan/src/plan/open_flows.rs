@@ -27,10 +27,12 @@ impl OpenFlows {
     /// Finds the hosts and ports whose open flows need special treatment when `dataplane` replaces `previous`.
     pub fn plan(view: &View, previous: &DataPlane, dataplane: &DataPlane) -> Self {
         let last_owned = view.config.features.data.get().cloned().unwrap_or_default();
-        let mut flows = Self { last_owned, ahead: view.peers_ahead().clone(), ..Self::default() };
+        let mut flows = Self { last_owned, ..Self::default() };
         for peer in view.config.probed_peers() {
             if is_unattended(view, peer) {
                 flows.unattended.extend(paths_to(dataplane, &peer.id));
+            } else if view.peers_ahead().contains(&peer.id) && answers(view, peer) {
+                flows.ahead.insert(peer.id.clone());
             }
         }
 
@@ -57,6 +59,12 @@ impl OpenFlows {
         }
         flows
     }
+}
+
+/// New UDP flows would be lost on their visit to a peer that does not answer.
+fn answers(view: &View, peer: &Peer) -> bool {
+    let has_answered = |address| matches!(view.probes.get(address), Some(Probe::Answered(_)));
+    peer.addresses.iter().any(has_answered) && !view.silent_hosts().contains_key(&peer.id)
 }
 
 /// Whether a peer's programs answer without an agent.

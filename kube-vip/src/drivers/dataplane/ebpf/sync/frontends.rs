@@ -115,7 +115,9 @@ impl MapSync {
             desired,
             kept,
             absent: &absent,
-            all_kept: self.remembered.is_subset(kept) && absent == self.absent_nodes,
+            all_kept: self.remembered.is_subset(kept)
+                && absent == self.absent_nodes
+                && self.hosts_ahead.is_subset(&ahead),
             ahead: &ahead,
             has_new_host_ahead: !ahead.is_subset(&self.hosts_ahead),
             rehashed: self.rehashed(delta),
@@ -296,7 +298,7 @@ impl MapSync {
             return Ok(None);
         }
 
-        let udp_hosts = self.session_hosts(inputs.desired, &port, spec, &inputs.absent.unattended);
+        let udp_hosts = self.udp_hosts(request, inputs);
         let is_kept = |node: u16| {
             let node = u32::from(node);
             inputs.kept.contains(&node)
@@ -338,14 +340,28 @@ impl MapSync {
             && self.specs.get(&request.id) == Some(request.spec)
     }
 
-    /// Whether this host would itself reset a port's connections to the Pods that it has missed. It forwards the
-    /// segments of other hosts' slots anyway, and UDP sessions are found by their reports.
+    /// The [hosts that may have sessions](Self::session_hosts), with those whose Pods this host has missed.
+    fn udp_hosts(
+        &self,
+        request: &TableRequest<'_>,
+        inputs: &HistoryInputs<'_>,
+    ) -> Option<BTreeSet<u32>> {
+        let unattended = &inputs.absent.unattended;
+        let mut hosts =
+            self.session_hosts(inputs.desired, &request.port, request.spec, unattended)?;
+        if self.searches_hosts_ahead(request, inputs) {
+            hosts.extend(inputs.ahead);
+        }
+        Some(hosts)
+    }
+
+    /// Whether this host would itself take a port's flows from the Pods that it has missed. It forwards the packets of
+    /// other hosts' slots anyway.
     fn searches_hosts_ahead(&self, request: &TableRequest<'_>, inputs: &HistoryInputs<'_>) -> bool {
         let TableRequest { port, spec, .. } = *request;
         let frontend = inputs.desired.frontends.get(&port);
 
-        matches!(port, (_, _, Protocol::Tcp))
-            && self.service_ports.contains_key(&port)
+        self.service_ports.contains_key(&port)
             && frontend.is_some_and(|frontend| frontend.delegated.is_none())
             && spec.entries().any(|entry| entry.node == THIS_NODE)
     }
