@@ -40,6 +40,10 @@ pub trait Election: Send + Sync {
     /// Sets the checks whose backend accepts no connections, for the next [`Self::set_priority`].
     fn set_unreachable(&mut self, _checks: BTreeSet<Check>) {}
 
+    /// Sets the peers that have stopped answering, although their agents may still count as connected.
+    #[doc(hidden)]
+    fn set_silent_peers(&mut self, _peers: BTreeSet<String>) {}
+
     /// Sets whether other hosts are preferred as owners.
     fn set_priority(&mut self, _config: &Config, _priority: Priority<'_>) {}
 

@@ -64,6 +64,7 @@ impl Agent {
         };
         self.election.set_unreachable(self.sources.checks.unreachable());
         self.election.set_priority(&self.configs.active, priority);
+        self.election.set_silent_peers(view.silent_hosts().keys().cloned().collect());
 
         let verdicts = state.connections.verdicts();
         let mut peers = state.reached_peers();

@@ -34,8 +34,8 @@ struct Proposal {
 
 pub(super) struct Rebalancer {
     services: ServiceElection,
-    /// The peers that have lost the API server. Even a cordoned node is a better owner, since it knows the Pods.
-    pub(super) outdated_peers: BTreeSet<String>,
+    /// The peers that are silent or have lost the API server. Even a cordoned node is a better owner.
+    pub(super) unfit_peers: BTreeSet<String>,
     /// The time since which each held Lease has been surplus.
     surplus_since: BTreeMap<LeaseName, Instant>,
     /// Released Leases that have no new holder yet.
@@ -47,7 +47,7 @@ impl Rebalancer {
     pub(super) fn new(services: ServiceElection) -> Self {
         Self {
             services,
-            outdated_peers: BTreeSet::new(),
+            unfit_peers: BTreeSet::new(),
             surplus_since: BTreeMap::new(),
             released: BTreeSet::new(),
             keeps_until: BTreeMap::new(),
@@ -174,7 +174,7 @@ impl Rebalancer {
         for name in peers.iter().chain([host]) {
             if let Some(node) = nodes.get(name)
                 && !node.spared
-                && !self.outdated_peers.contains(name)
+                && !self.unfit_peers.contains(name)
                 && (name == host || is_ready_for(node, leases))
             {
                 eligible.insert(name.clone());

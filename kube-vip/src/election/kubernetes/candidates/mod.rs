@@ -69,6 +69,7 @@ pub struct Candidates {
     server: LocalServer,
     /// The checks whose backend accepts no connections.
     unreachable: BTreeSet<Check>,
+    silent_peers: BTreeSet<String>,
     server_participation: Participation,
     preference: Preference,
     /// Time of the main loop's last iteration.
@@ -144,6 +145,7 @@ impl Candidates {
             reserve: false,
             server: LocalServer::default(),
             unreachable: BTreeSet::new(),
+            silent_peers: BTreeSet::new(),
             server_participation: Participation::default(),
             preference: Preference::default(),
             heartbeat,
@@ -311,9 +313,9 @@ impl Candidates {
     }
 
     fn assign_leases(&mut self) {
-        let outdated = self.outdated_peers();
+        let unfit = self.unfit_peers();
         if let Some(rebalancer) = &mut self.assignment.rebalancer {
-            rebalancer.outdated_peers = outdated;
+            rebalancer.unfit_peers = unfit;
         }
 
         let store = &self.candidacy.by;
@@ -323,16 +325,17 @@ impl Candidates {
         self.set_participations(participations);
     }
 
-    /// See [`Rebalancer::outdated_peers`]. Any other node competes anyway, and wins against those peers.
-    fn outdated_peers(&self) -> BTreeSet<String> {
+    /// See [`Rebalancer::unfit_peers`]. Any other node competes anyway, and wins against those peers.
+    fn unfit_peers(&self) -> BTreeSet<String> {
         let is_spared = self.assignment.rebalancer.as_ref().is_some_and(Rebalancer::is_spared);
         if !is_spared {
             return BTreeSet::new();
         }
         let Some(group) = self.group() else { return BTreeSet::new() };
 
-        let peers = self.assignment.placement.peers.iter();
-        peers.filter(|peer| group.is_outdated(peer)).cloned().collect()
+        let mut peers = self.assignment.placement.peers.clone();
+        peers.retain(|peer| self.silent_peers.contains(peer) || group.is_outdated(peer));
+        peers
     }
 
     /// Lets the health of this node's API server decide about the main Lease.
@@ -500,6 +503,10 @@ impl Election for Candidates {
 
     fn set_unreachable(&mut self, checks: BTreeSet<Check>) {
         self.unreachable = checks;
+    }
+
+    fn set_silent_peers(&mut self, peers: BTreeSet<String>) {
+        self.silent_peers = peers;
     }
 
     fn set_priority(&mut self, config: &Config, priority: Priority<'_>) {
