@@ -12,6 +12,9 @@ use serde_json::json;
 use super::silence::silence;
 use super::{SETTLE_TIME, SinglePod, patch, serve_single_pod, web};
 
+/// By then the peers know that an agent has missed a change.
+const NOTICE_TIME: Duration = Duration::from_secs(6);
+
 pub(super) fn silent_node_and_absent_agent(cluster: &mut Services) -> Result<()> {
     let SinglePod { owner, node, pod } = serve_single_pod(cluster)?;
     patch(cluster, &json!({ "spec": { "sessionAffinity": "ClientIP" } }))?;
@@ -39,6 +42,33 @@ pub(super) fn silent_node_and_absent_agent(cluster: &mut Services) -> Result<()>
     cluster.agent(&node).restart()?;
     cluster.agent(&node).wait_ready()?;
     result
+}
+
+pub(super) fn new_pods_without_agents(cluster: &mut Services) -> Result<()> {
+    let SinglePod { owner, node, pod } = serve_single_pod(cluster)?;
+    patch(cluster, &json!({ "spec": { "sessionAffinity": "ClientIP" } }))?;
+    sleep(SETTLE_TIME);
+    expect_pod(cluster, &pod)?;
+    sleep(SETTLE_TIME);
+
+    let third = cluster.node_names().into_iter().find(|name| *name != owner && *name != node);
+    let third = third.context("no third node")?;
+
+    // The first of these nodes gets its first Pod, and the second one another beside the client's.
+    for name in [&third, &node] {
+        cluster.agent(name).stop()?;
+        cluster.run_pod(name, "web")?;
+        sleep(NOTICE_TIME);
+        let result = expect_pod(cluster, &pod);
+
+        cluster.agent(name).restart()?;
+        cluster.agent(name).wait_ready()?;
+        result.with_context(|| format!("while {name} has no agent"))?;
+
+        sleep(SETTLE_TIME);
+        expect_pod(cluster, &pod).with_context(|| format!("after the agent of {name} is back"))?;
+    }
+    Ok(())
 }
 
 pub(super) fn refusing_pod(cluster: &mut Services) -> Result<()> {

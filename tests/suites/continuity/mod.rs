@@ -91,6 +91,7 @@ fn a_node_with_outdated_pods_draws_no_clients() -> Result<()> {
         &[],
         &[
             ("a replaced Pod without an agent", restarts::replaced_pod_without_agent),
+            ("session affinity without an agent", affinity::new_pods_without_agents),
             ("a cordon beside a node without the API", withdrawal::cordon_beside_node_without_api),
         ],
     )

@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use kube_vip_config::settings::Datapath;
 
 use super::{backends_for, side_networks};
-use crate::config::{Affinity, Forwarding, LoadBalancer, Peer};
+use crate::config::{Affinity, Forwarding, LoadBalancer, Peer, TransportAddr};
 use crate::plan::backend_paths::Topology;
 use crate::plan::delivery::{self, CALICO_EBPF_DEVICE};
 use crate::plan::{AlternatePath, Backend, ForwardingPath, Frontend, nat, peers, silent_hosts};
@@ -35,7 +35,8 @@ pub(super) fn apply(
         return;
     }
     let Some(reason) = missing_path_reason(topology, balancer, vip, frontend) else { return };
-    let is_kept_from_proxy = bypass_dead_pods(topology, balancer, frontend);
+    let is_kept_from_proxy = bypass_dead_pods(topology, balancer, frontend)
+        || bypass_outdated_pods(view, balancer, vip, frontend);
     if !is_kept_from_proxy {
         delegate(view, balancer, vip, frontend, reason);
     }
@@ -173,6 +174,45 @@ fn bypass_dead_pods(
     frontend.backends = backends;
     frontend.pods = None;
     true
+}
+
+/// Prepares a frontend with session affinity to be balanced here, without the nodes that have missed a change of its
+/// Pods. The service proxy would give every client a new Pod. Returns whether it did; otherwise the frontend is
+/// unchanged.
+fn bypass_outdated_pods(
+    view: &View,
+    balancer: &LoadBalancer,
+    vip: IpAddr,
+    frontend: &mut Frontend,
+) -> bool {
+    if balancer.affinity == Affinity::None {
+        return false;
+    }
+
+    let port = (vip, balancer.port, balancer.protocol);
+    let mut has_reachable_pod = false;
+    for backend in frontend.backends.values().filter(|backend| backend.weight > 0) {
+        if has_path(backend) {
+            has_reachable_pod = true;
+        } else if !is_on_outdated_node(view, &port, backend) {
+            return false;
+        }
+    }
+    if !has_reachable_pod {
+        return false;
+    }
+
+    for backend in frontend.backends.values_mut() {
+        if !has_path(backend) {
+            backend.weight = 0;
+        }
+    }
+    true
+}
+
+fn is_on_outdated_node(view: &View, port: &TransportAddr, backend: &Backend) -> bool {
+    let ports = backend.node.as_deref().and_then(|node| view.outdated_ports().get(node));
+    ports.is_some_and(|ports| ports.contains(port))
 }
 
 fn is_on_dead_node(view: &View, backend: &Backend) -> bool {

@@ -1,6 +1,7 @@
 //! Finds the Service ports that have changed on a peer since its agent stopped. Performs no I/O.
 //!
-//! That peer's data plane delivers to Pods that are gone, and not to new ones. All other ports keep using it.
+//! That peer's data plane delivers to Pods that are gone, and not to new ones. All other ports keep using it. So
+//! does a port with session affinity that has only gained Pods there, because its clients would lose theirs.
 //!
 //! An agent confirms the changes that it has applied with a digest of its endpoints. If that matches none of this
 //! host's, or it is an earlier release, a change counts as applied once the agent has outlived it.
@@ -16,7 +17,7 @@ use kube_vip_base::{Change, Symbol};
 use kube_vip_common::hash;
 
 use super::ahead::Mismatch;
-use crate::config::{LoadBalancer, Peer, Protocol, ServicePorts, TransportAddr};
+use crate::config::{Affinity, LoadBalancer, Peer, Protocol, ServicePorts, TransportAddr};
 use crate::view::{LostSessions, OutdatedPorts, Probe, Probes, View};
 
 /// An agent sets the clock of its data plane every second.
@@ -66,6 +67,17 @@ struct PortChange {
     digest: u64,
     /// When the unconfirmed changes have added each of the node's present Pods. Only for UDP.
     new_pods: BTreeMap<IpAddr, Instant>,
+    /// The node had endpoints before the unconfirmed changes, and none of these has removed one.
+    only_adds_pods: bool,
+}
+
+impl PortChange {
+    /// Whether the port must avoid a node that has missed this change.
+    fn outdates(&self, port: &TransportAddr, view: &View) -> bool {
+        let balancer = view.ports.get(port);
+        let has_affinity = balancer.is_some_and(|balancer| balancer.affinity == Affinity::ClientIp);
+        !(has_affinity && self.only_adds_pods)
+    }
 }
 
 impl StalePeers {
@@ -115,7 +127,7 @@ impl StalePeers {
         let is_first = previous.is_none();
         let previous = previous.unwrap_or_default();
 
-        let mut changed = BTreeSet::new();
+        let mut changed = BTreeMap::new();
         for Change { key: port, old, new } in previous.changes(ports) {
             let before = old.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
             let after = new.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
@@ -129,22 +141,27 @@ impl StalePeers {
                 // XOR adds the hash of a new endpoint, and cancels that of a removed one.
                 *self.digests.entry(*node).or_default() ^= hash;
                 if !is_first {
-                    changed.insert((*node, *port));
+                    changed
+                        .entry((*node, *port))
+                        .or_insert_with(|| keeps_endpoints(node, &before, &after));
                 }
             }
         }
 
-        for (node, port) in changed {
+        for ((node, port), has_kept_endpoints) in changed {
             let changes = self.changes.entry(node).or_default();
-            let mut new_pods =
-                changes.remove(&port).map(|change| change.new_pods).unwrap_or_default();
+            let earlier = changes.remove(&port);
+            let only_adds_pods =
+                has_kept_endpoints && earlier.as_ref().is_none_or(|change| change.only_adds_pods);
 
+            let mut new_pods = earlier.map(|change| change.new_pods).unwrap_or_default();
             let before = udp_pods(&previous, &port, &node);
             let after = udp_pods(ports, &port, &node);
             new_pods.retain(|pod, _| after.contains(pod));
             new_pods.extend(after.difference(&before).map(|pod| (*pod, now)));
 
-            changes.insert(port, PortChange { at: now, digest: self.digests[&node], new_pods });
+            let digest = self.digests[&node];
+            changes.insert(port, PortChange { at: now, digest, new_pods, only_adds_pods });
         }
     }
 
@@ -224,7 +241,8 @@ impl StalePeers {
             }
 
             if age >= AGENT_TIMEOUT {
-                outdated.insert(peer.id.clone(), changes.keys().copied().collect());
+                let missed = changes.iter().filter(|(port, change)| change.outdates(port, view));
+                outdated.insert(peer.id.clone(), missed.map(|(port, _)| *port).collect());
             }
             self.changes.insert(node, changes);
         }
@@ -397,6 +415,16 @@ fn udp_pods(ports: &ServicePorts, port: &TransportAddr, node: &str) -> BTreeSet<
         }
     }
     pods
+}
+
+/// Whether a node had endpoints before a change, and still has all of them.
+fn keeps_endpoints(
+    node: &Symbol,
+    before: &BTreeSet<(Symbol, u64)>,
+    after: &BTreeSet<(Symbol, u64)>,
+) -> bool {
+    let mut previous = before.range((*node, 0)..=(*node, u64::MAX)).peekable();
+    previous.peek().is_some() && previous.all(|endpoint| after.contains(endpoint))
 }
 
 fn hosts(endpoints: &BTreeSet<(Symbol, u64)>) -> BTreeSet<Symbol> {
