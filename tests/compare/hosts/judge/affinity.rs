@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{CHECK_INTERVAL, Finding, MARGIN, SETTLE_TIME, Symptom, fails_check, has_host_step};
-use crate::hosts::plan::{Action, Balance, HostAction};
+use crate::hosts::plan::{Action, Balance, Check, HostAction, ServerAction};
 use crate::hosts::record::{Kind, Record, Request};
 use crate::time::{Millis, Span};
 
@@ -131,9 +131,37 @@ pub(super) fn stick_table_lost(
     None
 }
 
-/// Whether a request after `time` may have waited in its server's queue until the timeout.
-pub(super) fn has_queued_since(record: &Record, request: &Request, time: Millis) -> bool {
+/// Whether a request suffers from its client's server, which the reference has forgotten at `time`.
+pub(super) fn is_held_by_affinity(record: &Record, request: &Request, time: Millis) -> bool {
     request.span.from >= time
-        && request.span.length() >= MIN_QUEUE_TIMEOUT
-        && record.section_at(request.span.from).maxconn > 0
+        && (may_have_queued(record, request) || sticks_to_failed_server(record, request))
+}
+
+/// Whether a request may have waited in its server's queue until the timeout.
+fn may_have_queued(record: &Record, request: &Request) -> bool {
+    request.span.length() >= MIN_QUEUE_TIMEOUT && record.section_at(request.span.from).maxconn > 0
+}
+
+/// Whether the client's last server has failed, and neither a check nor a retry can take the client elsewhere.
+fn sticks_to_failed_server(record: &Record, request: &Request) -> bool {
+    let time = request.span.from;
+    let section = record.section_at(time);
+    if section.check != Check::None || (section.redispatches && section.retries > 0) {
+        return false;
+    }
+
+    let mut last_server = None;
+    for earlier in &record.ours.requests {
+        if earlier.client == request.client && earlier.span.from < time {
+            last_server = earlier.server().or(last_server);
+        }
+    }
+
+    record.steps.iter().any(|step| match step.action {
+        Action::Server(
+            ServerAction::Refuse | ServerAction::Crash | ServerAction::PowerOff,
+            server,
+        ) => Some(server) == last_server && step.is_active(time),
+        _ => false,
+    })
 }

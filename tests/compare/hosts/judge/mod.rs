@@ -8,7 +8,7 @@ mod tests;
 
 use clap::ValueEnum;
 
-use self::affinity::{MIN_QUEUE_TIMEOUT, has_queued_since, moved, stick_table_lost};
+use self::affinity::{MIN_QUEUE_TIMEOUT, is_held_by_affinity, moved, stick_table_lost};
 use super::plan::{Action, Balance, Check, HostAction, MAX_SERVERS, Server, ServerAction};
 use super::record::{Applied, Connection, Kind, Observed, Outcome, Record, Request};
 use crate::time::{Millis, Span, seconds};
@@ -69,10 +69,10 @@ pub(super) fn judge(record: &Record) -> Vec<Finding> {
     for request in &ours {
         let peers = peers(request, &reference);
         if !peers.is_empty() {
-            let has_other_queue = exceeds_limit(record, request, &peers)
+            let is_incomparable = exceeds_limit(record, request, &peers)
                 || follows_backlog(record, request)
-                || forgotten.is_some_and(|time| has_queued_since(record, request, time));
-            if !has_other_queue && !fails_before_return(record, request, &reference) {
+                || forgotten.is_some_and(|time| is_held_by_affinity(record, request, time));
+            if !is_incomparable && !fails_before_return(record, request, &reference) {
                 findings.extend(failed(request, &peers));
                 findings.extend(hung(record, request, &peers));
             }

@@ -197,6 +197,25 @@ fn a_queue_may_time_out_if_only_the_reference_has_lost_its_stick_table() {
 }
 
 #[test]
+fn a_client_may_stay_on_an_unchecked_server_if_only_the_reference_has_lost_its_stick_table() {
+    let failed = &[Symptom::RequestFailed][..];
+    for (scenario, expected) in [
+        ("check=none retries=0; 9 refuse s1", &[][..]),
+        ("check=none retries=0; 9 refuse s3", failed),
+        ("check=tcp retries=0; 9 refuse s1", failed),
+        ("check=none retries=3 redispatch=yes; 9 refuse s1", failed),
+    ] {
+        let mut record = record(&format!("balance=stick {scenario}; 10 reload"));
+        // This client is on s1.
+        fail(&mut record.ours, 15_000, 1);
+        assert_eq!(symptoms(&record), failed);
+
+        replace(&mut record.reference, 0, 1, 10_000);
+        assert_eq!(symptoms(&record), expected, "{scenario}");
+    }
+}
+
+#[test]
 fn a_sticky_client_may_leave_a_server_after_two_failed_checks() {
     for (time, expected) in [(10_200, &[Symptom::StickyMoved][..]), (11_100, &[])] {
         let mut record = record("balance=stick check=http; 10 fail-check s1");
