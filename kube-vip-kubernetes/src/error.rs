@@ -65,7 +65,9 @@ impl<K: Ord + Clone> LastErrors<K> {
             self.failing.insert(key.clone(), error.clone());
         }
 
-        if self.failing.is_empty() || error.is_some() && error != previous {
+        let have_all_recovered = self.failing.is_empty();
+        let is_new_error = error.is_some() && error != previous;
+        if have_all_recovered || is_new_error {
             self.logged.note(error, failed, recovered);
         }
     }

@@ -42,8 +42,8 @@ struct Watching<B, T> {
     tracker: Tracker,
     begin: B,
     events: Option<Events<T>>,
-    begun: Instant,
-    pause: Duration,
+    started_at: Instant,
+    backoff: Duration,
 }
 
 /// Runs the watch that `begin` creates, and restarts it with backoff after each error.
@@ -57,10 +57,17 @@ where
     S: Stream<Item = watcher::Result<T>> + Send + 'static,
     T: Send,
 {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let tracker = server.freshness().track();
-    let watching =
-        Watching { server, connection, tracker, begin, events: None, begun, pause: Duration::ZERO };
+    let watching = Watching {
+        server,
+        connection,
+        tracker,
+        begin,
+        events: None,
+        started_at,
+        backoff: Duration::ZERO,
+    };
 
     unfold(watching, async |mut watching| {
         let event = watching.next().await.inspect_err(|error| watching.tracker.failed(error));
@@ -90,11 +97,12 @@ where
         };
 
         self.events = None;
-        if !self.tracker.take_has_response() {
-            self.pause = self.pause.min(MAX_UNREACHABLE_BACKOFF);
+        let has_server_responded = self.tracker.take_has_response();
+        if !has_server_responded {
+            self.backoff = self.backoff.min(MAX_UNREACHABLE_BACKOFF);
         }
-        if self.begun.elapsed() > STABLE_AFTER {
-            self.pause = MIN_BACKOFF;
+        if self.started_at.elapsed() > STABLE_AFTER {
+            self.backoff = MIN_BACKOFF;
         }
         Err(error)
     }
@@ -102,10 +110,13 @@ where
     /// Waits for the backoff, and begins a watch with reloaded credentials.
     async fn restart(&mut self) -> Result<Events<T>, String> {
         // The time it took to detect a silent server counts towards the backoff.
-        let remaining_backoff = self.pause.saturating_sub(self.begun.elapsed());
-        sleep(remaining_backoff.max(self.pause.min(MIN_BACKOFF))).await;
-        self.begun = Instant::now();
-        self.pause = (self.pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
+        let remaining_backoff = self.backoff.saturating_sub(self.started_at.elapsed());
+        // The backoff is zero before the first watch, which starts at once.
+        let shortest_wait = self.backoff.min(MIN_BACKOFF);
+        sleep(remaining_backoff.max(shortest_wait)).await;
+
+        self.started_at = Instant::now();
+        self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
 
         let config = self.server.look().await.map_err(|error| error.to_string())?;
         let client = match self.connection {

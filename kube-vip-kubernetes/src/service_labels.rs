@@ -158,16 +158,17 @@ impl Writer {
     fn own_changes(&self, labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
         let services = self.services.borrow();
         // Other Services belong to another instance of kube-vip.
-        let is_ours = |name: Name| {
+        let is_own_service = |name: Name| {
             let is_watched =
                 self.namespace.as_deref().is_none_or(|namespace| *namespace == *name.namespace);
             let is_deleted = is_watched
                 && services.as_ref().is_some_and(|services| !services.contains_key(&name));
             is_deleted || managed.contains_key(&name) || self.written.contains(&name)
         };
+
         // Start by removing all of this agent's labels, set the wanted ones, and keep what differs.
-        let ours = labels.keys().filter(|key| service(key).is_some_and(is_ours));
-        let mut changes: Changes = ours.map(|key| (key.clone(), None)).collect();
+        let own_keys = labels.keys().filter(|key| service(key).is_some_and(is_own_service));
+        let mut changes: Changes = own_keys.map(|key| (key.clone(), None)).collect();
 
         for (name, service) in provided(managed) {
             if let Some(key) = key(name) {

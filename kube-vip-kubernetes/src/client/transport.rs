@@ -116,7 +116,8 @@ impl Transport {
         if let Some(channel) = http1.take()
             && channel.is_usable().await
         {
-            return Ok(Arc::clone(http1.insert(channel)));
+            *http1 = Some(Arc::clone(&channel));
+            return Ok(channel);
         }
 
         let is_direct = self.config.proxy_url.is_none()
@@ -126,7 +127,9 @@ impl Transport {
         }
 
         let client = Client::try_from(self.config.clone())?;
-        Ok(Arc::clone(http1.insert(Channel::new(Protocol::Http1(client)))))
+        let channel = Channel::new(Protocol::Http1(client));
+        *http1 = Some(Arc::clone(&channel));
+        Ok(channel)
     }
 
     /// The slot's HTTP/2 channel, which is connected if necessary; `None` if the server lacks
@@ -148,7 +151,8 @@ impl Transport {
             Ok(connection) => Ok(connection.map(Protocol::Http2).map(Channel::new)),
             Err(error) => Err(ConnectFailed(error.into())),
         };
-        last.insert(Attempt { ended: Instant::now(), result }).result.clone()
+        let attempt = last.insert(Attempt { ended: Instant::now(), result });
+        attempt.result.clone()
     }
 
     async fn send_http2(

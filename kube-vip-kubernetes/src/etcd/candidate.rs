@@ -71,13 +71,13 @@ pub struct Candidate {
     /// The oldest key at the last read.
     first: Option<Entry>,
     /// The earliest takeover time. An unfenced previous owner needs time to notice that it has lost.
-    free: Duration,
+    free_at: Duration,
     offered: Option<Term>,
     /// The epoch of the last term.
     epoch: u64,
     /// When the request in flight was sent.
     pending: Option<Duration>,
-    next: Duration,
+    next_request_at: Duration,
     random: u64,
 }
 
@@ -89,7 +89,7 @@ struct Session {
     leaving: bool,
     /// When this host must consider the lease expired.
     until: Duration,
-    renew: Duration,
+    renew_at: Duration,
     /// The revision of its key.
     entered: Option<u64>,
 }
@@ -103,11 +103,11 @@ impl Candidate {
             fit: true,
             session: None,
             first: None,
-            free: Duration::ZERO,
+            free_at: Duration::ZERO,
             offered: None,
             epoch: 0,
             pending: None,
-            next: Duration::ZERO,
+            next_request_at: Duration::ZERO,
             random: seed,
         }
     }
@@ -119,7 +119,7 @@ impl Candidate {
             Event::Fit(fit) if fit == self.fit => {}
             Event::Fit(fit) => {
                 self.fit = fit;
-                self.next = now;
+                self.next_request_at = now;
             }
             Event::Answered(answer) => {
                 if let Some(sent) = self.pending.take() {
@@ -138,13 +138,13 @@ impl Candidate {
             self.offered = term;
         }
 
-        if self.pending.is_none() && now >= self.next {
+        if self.pending.is_none() && now >= self.next_request_at {
             match self.next_request(now) {
                 Some(request) => {
                     self.pending = Some(now);
                     actions.push(Action::Ask(request));
                 }
-                None => self.next = Duration::MAX,
+                None => self.next_request_at = Duration::MAX,
             }
         }
         actions
@@ -152,10 +152,10 @@ impl Candidate {
 
     /// When to take the next step, if nothing happens before.
     pub fn wake(&self) -> Duration {
-        let next = if self.pending.is_some() { Duration::MAX } else { self.next };
+        let next = if self.pending.is_some() { Duration::MAX } else { self.next_request_at };
         let ends = self.offered.map_or(Duration::MAX, |term| term.until);
         let begins = match self.offered {
-            None if self.is_first() => self.free,
+            None if self.is_first() => self.free_at,
             _ => Duration::MAX,
         };
         next.min(ends).min(begins)
@@ -184,7 +184,7 @@ impl Candidate {
     /// The ownership deadline, if this host is the owner. Its key stays the oldest while its lease lasts.
     fn owned_until(&self, now: Duration) -> Option<Duration> {
         let session = self.session?;
-        let owns = self.fit && self.is_first() && now >= self.free && !session.leaving;
+        let owns = self.fit && self.is_first() && now >= self.free_at && !session.leaving;
         (owns && session.until > now).then_some(session.until)
     }
 
@@ -203,15 +203,21 @@ impl Candidate {
             return self.fit.then(|| Request::Grant(self.next_lease_id()));
         };
 
-        session.leaving |= !self.fit;
-        let lease = session.lease;
-        Some(match session {
-            Session { leaving: true, .. } => Request::Leave(lease),
+        if !self.fit {
+            session.leaving = true;
+        }
+
+        let request = if session.leaving {
+            Request::Leave(session.lease)
+        } else if now >= session.renew_at {
             // Renew even past the local deadline: the lease may have survived an etcd outage.
-            Session { renew, .. } if now >= *renew => Request::Renew(lease),
-            Session { entered: None, .. } => Request::Enter(lease),
-            Session { .. } => Request::Look,
-        })
+            Request::Renew(session.lease)
+        } else if session.entered.is_none() {
+            Request::Enter(session.lease)
+        } else {
+            Request::Look
+        };
+        Some(request)
     }
 
     /// Draws a lease ID from the upper, more random bits of Knuth's linear congruential generator.
@@ -229,15 +235,15 @@ impl Candidate {
     fn on_response(&mut self, sent: Duration, answer: Answer, now: Duration) {
         let entered = self.session.and_then(|session| session.entered);
         // By default, send the next request immediately.
-        self.next = now;
+        self.next_request_at = now;
 
         match answer {
             Answer::Alive(length) => {
                 // Counting from the send time is safe, because etcd counts from receipt.
                 let until = sent + Timing::usable(length);
                 let lease = self.last_lease_id();
-                let renew = sent + length / 3;
-                self.session = Some(Session { lease, leaving: false, until, renew, entered });
+                let renew_at = sent + length / 3;
+                self.session = Some(Session { lease, leaving: false, until, renew_at, entered });
             }
             Answer::Gone => self.session = None,
             Answer::Entered(revision) => {
@@ -247,12 +253,13 @@ impl Candidate {
             }
             Answer::First(first) => {
                 self.observe_first_key(first, now);
-                if let Some(Session { entered: Some(_), renew, .. }) = self.session {
-                    self.next = renew.min(now + self.timing.retry);
+                if let Some(Session { entered: Some(_), renew_at, .. }) = self.session {
+                    self.next_request_at = renew_at.min(now + self.timing.retry);
                 }
             }
             Answer::Lost => {
-                self.next = now + (self.timing.retry / 4).max(Duration::from_millis(100));
+                self.next_request_at =
+                    now + (self.timing.retry / 4).max(Duration::from_millis(100));
             }
         }
     }
@@ -261,12 +268,11 @@ impl Candidate {
     /// whole lease first.
     fn observe_first_key(&mut self, first: Option<Entry>, now: Duration) {
         let before = std::mem::replace(&mut self.first, first);
-        let own_revision = self.session.and_then(|session| session.entered);
         let lowest_revision = self.first.as_ref().map(|first| first.revision);
 
-        if let Some(own_revision) = own_revision
-            && lowest_revision.is_none_or(|lowest_revision| lowest_revision > own_revision)
-            && let Some(session) = &mut self.session
+        if let Some(session) = &mut self.session
+            && let Some(own_revision) = session.entered
+            && lowest_revision.is_none_or(|lowest| lowest > own_revision)
         {
             // Our key was deleted externally.
             session.entered = None;
@@ -275,7 +281,7 @@ impl Candidate {
         let follows_unfenced_owner =
             before.is_some_and(|before| !before.fenced && before.name != self.name);
         if self.is_first() && follows_unfenced_owner {
-            self.free = now + self.timing.lease;
+            self.free_at = now + self.timing.lease;
         }
     }
 }

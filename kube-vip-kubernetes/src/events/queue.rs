@@ -32,7 +32,7 @@ pub(super) enum Next {
 pub(super) struct Queue {
     waiting: BTreeMap<String, VecDeque<Event>>,
     /// The namespace served last.
-    last: String,
+    last_namespace: String,
     limiter: RateLimiter<Kind>,
     /// The latest rate-limited event of each kind, and when it is due.
     held: HashMap<Kind, (Instant, Event)>,
@@ -43,7 +43,7 @@ impl Queue {
     pub(super) fn new() -> Self {
         Self {
             waiting: BTreeMap::new(),
-            last: String::new(),
+            last_namespace: String::new(),
             limiter: RateLimiter::new(RATE),
             held: HashMap::new(),
             ended: false,
@@ -84,24 +84,34 @@ impl Queue {
 
     /// Takes the next event, round-robin across namespaces.
     pub(super) fn next(&mut self, now: Instant) -> Next {
-        let ended = self.ended;
-        let due = self.held.extract_if(|_, (at, _)| ended || *at <= now);
-        let due: Vec<Event> = due.map(|(_, (_, event))| event).collect();
-        for event in due {
-            self.add(event);
-        }
+        self.release_held(now);
+        self.last_namespace = self.next_namespace().unwrap_or_default();
 
-        let after_last = (Bound::Excluded(self.last.as_str()), Bound::Unbounded);
-        let next = self.waiting.range::<str, _>(after_last).next().or(self.waiting.iter().next());
-        self.last = next.map(|(namespace, _)| namespace.clone()).unwrap_or_default();
-
-        let event = self.waiting.get_mut(&self.last).and_then(VecDeque::pop_front);
+        let event = self.waiting.get_mut(&self.last_namespace).and_then(VecDeque::pop_front);
         self.waiting.retain(|_, waiting| !waiting.is_empty());
         match event {
             Some(event) => Next::Event(event),
             None if self.ended => Next::End,
             None => Next::At(self.held.values().map(|(at, _)| *at).min()),
         }
+    }
+
+    /// Queues the rate-limited events that are due, or all of them once the queue is closed.
+    fn release_held(&mut self, now: Instant) {
+        let ended = self.ended;
+        let due = self.held.extract_if(|_, (at, _)| ended || *at <= now);
+        let due: Vec<Event> = due.map(|(_, (_, event))| event).collect();
+        for event in due {
+            self.add(event);
+        }
+    }
+
+    /// The namespace with waiting events that follows the one served last, wrapping around.
+    fn next_namespace(&self) -> Option<String> {
+        let after_last = (Bound::Excluded(self.last_namespace.as_str()), Bound::Unbounded);
+        let following = self.waiting.range::<str, _>(after_last).next();
+        let (namespace, _) = following.or(self.waiting.first_key_value())?;
+        Some(namespace.clone())
     }
 }
 

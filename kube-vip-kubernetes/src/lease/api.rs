@@ -80,7 +80,7 @@ impl LeaseApi {
     }
 
     /// Remembers the object's metadata, and extracts its version and record.
-    pub(super) fn see(&mut self, lease: Option<Lease>) -> ObservedLease {
+    pub(super) fn observe(&mut self, lease: Option<Lease>) -> ObservedLease {
         if let (Some(observer), Some(lease)) = (&self.observer, &lease) {
             observer.observe_annotations(lease.annotations());
             observer.observe(&Snapshot::of(lease));
@@ -99,7 +99,7 @@ impl LeaseApi {
         ObservedLease { lease: Some((version, record)) }
     }
 
-    /// Prepares a request; what it resolves to goes to [`Self::ended`].
+    /// Prepares a request; what it resolves to goes to [`Self::classify_response`].
     pub(super) fn send(
         &self,
         request: Request,
@@ -127,30 +127,31 @@ impl LeaseApi {
     }
 
     /// Classifies the result of a request. Conflicts are expected, and are not returned as errors.
-    pub(super) fn ended(
+    pub(super) fn classify_response(
         &mut self,
         is_read: bool,
         result: kube::Result<Option<Lease>>,
     ) -> (Answer, Option<kube::Error>) {
         match result {
-            Ok(lease) => match self.see(lease) {
+            Ok(lease) => match self.observe(lease) {
                 ObservedLease { lease: Some((version, _)) } if !is_read => {
                     (Answer::Written(version), None)
                 }
                 observed => (Answer::Is(observed), None),
             },
-            // The Lease was changed, created or deleted concurrently. Reads cannot conflict.
-            Err(kube::Error::Api(status))
-                if !is_read && (status.code == 409 || status.code == 404 && self.was_there()) =>
-            {
-                (Answer::Conflict, None)
-            }
+            Err(error) if !is_read && self.is_write_conflict(&error) => (Answer::Conflict, None),
             Err(error) => (Answer::Lost, Some(error)),
         }
     }
 
+    /// Whether a write has failed because the Lease was changed, created or deleted concurrently.
+    fn is_write_conflict(&self, error: &kube::Error) -> bool {
+        let kube::Error::Api(status) = error else { return false };
+        status.code == 409 || (status.code == 404 && self.has_seen_lease())
+    }
+
     /// Whether the Lease has ever been seen. If not, a 404 means that its namespace is missing.
-    fn was_there(&self) -> bool {
+    fn has_seen_lease(&self) -> bool {
         !self.recent.is_empty()
     }
 

@@ -112,9 +112,9 @@ pub struct Candidate {
     unverified: Option<ObservedLease>,
     term: Option<Term>,
     /// When the next request is due.
-    next: Duration,
+    next_request_at: Duration,
     /// The time in the record that was written last.
-    stamp: i64,
+    last_renew_time: i64,
     random: u64,
 }
 
@@ -137,7 +137,7 @@ pub(super) struct Observed {
     /// When this record was first observed.
     pub(super) since: Duration,
     /// When another candidate may acquire the Lease.
-    free: Duration,
+    free_at: Duration,
     /// This process, or its predecessor on this host, wrote the record.
     ours: bool,
 }
@@ -180,8 +180,8 @@ impl Candidate {
             pending: None,
             unverified: None,
             term: None,
-            next: Duration::ZERO,
-            stamp: 0,
+            next_request_at: Duration::ZERO,
+            last_renew_time: 0,
             random: seed,
         }
     }
@@ -189,13 +189,13 @@ impl Candidate {
     /// Defers the first read to `until`, because a watch is expected to deliver the Lease first.
     #[must_use]
     pub fn told_by(self, until: Duration) -> Self {
-        Self { next: until, ..self }
+        Self { next_request_at: until, ..self }
     }
 
     /// When [`Event::Wake`] is due, since the host's boot.
     pub fn wake(&self) -> Duration {
         let end = self.term.map_or(Duration::MAX, |term| term.until);
-        if self.pending.is_some() { end } else { self.next.min(end) }
+        if self.pending.is_some() { end } else { self.next_request_at.min(end) }
     }
 
     /// This host's role at `now`.
@@ -211,7 +211,7 @@ impl Candidate {
     pub fn has_namesake(&self) -> bool {
         // A write of this process may take effect long after its request timed out.
         self.observed.as_ref().is_some_and(|observed| {
-            let is_foreign = !observed.ours && observed.record.renewed > self.stamp;
+            let is_foreign = !observed.ours && observed.record.renewed > self.last_renew_time;
             is_foreign && observed.record.holder == self.name
         })
     }
@@ -239,7 +239,7 @@ impl Candidate {
             Event::Fit(fit) => {
                 if self.fit != fit {
                     self.fit = fit;
-                    self.next = now.boot;
+                    self.next_request_at = now.boot;
                 }
                 if !fit {
                     self.withdraw(actions);
@@ -294,17 +294,17 @@ impl Candidate {
 
     /// Brings the next request forward, to find out whether the API server answers again.
     pub(super) fn retry_soon(&mut self, now: Now) {
-        self.next = self.next.min(now.boot + self.retry_delay());
+        self.next_request_at = self.next_request_at.min(now.boot + self.retry_delay());
     }
 
     pub(super) fn ask_now(&mut self, now: Now) {
-        self.next = self.next.min(now.boot);
+        self.next_request_at = self.next_request_at.min(now.boot);
     }
 
     /// When the record alone would let this host own the Lease.
     pub(super) fn free_at(&self) -> Option<Duration> {
         let observed = self.observed.as_ref()?;
-        Some(if self.holds() { observed.since } else { observed.free + self.head_start() })
+        Some(if self.holds() { observed.since } else { observed.free_at + self.head_start() })
     }
 
     /// The longest term that this host may be offered.
@@ -330,8 +330,9 @@ impl Candidate {
         let record = observed.lease.as_ref().map(|(_, record)| record);
         let confirms_write = record.is_some_and(|record| self.sent_at(record).is_some());
         let is_edited = record.is_some_and(|record| self.is_edited(record));
-        let is_own =
-            record.is_some_and(|record| record.holder == self.name && record.renewed <= self.stamp);
+        let is_own = record.is_some_and(|record| {
+            record.holder == self.name && record.renewed <= self.last_renew_time
+        });
         if is_own && !confirms_write && !is_edited {
             // A stale watch event for one of this host's earlier writes.
             return;
@@ -385,11 +386,11 @@ impl Candidate {
                 self.schedule(now);
             }
             Answer::Conflict => {
-                self.next = now.boot + self.retry_delay();
+                self.next_request_at = now.boot + self.retry_delay();
                 self.pending = Some(Pending::Look { after_conflict: true });
                 actions.push(Action::Ask(Request::Look));
             }
-            Answer::Lost => self.next = now.boot + self.retry_delay(),
+            Answer::Lost => self.next_request_at = now.boot + self.retry_delay(),
         }
 
         if self.unverified.as_ref().is_some_and(|unverified| self.is_known(unverified)) {
@@ -430,7 +431,7 @@ impl Candidate {
         let is_restored = record.holder == self.name
             && before.is_some_and(|last| is_newer(last.record.transitions, record.transitions));
         if observed.ours || is_restored {
-            self.stamp = self.stamp.max(record.renewed);
+            self.last_renew_time = self.last_renew_time.max(record.renewed);
         }
 
         let duration = record.duration();
@@ -446,14 +447,14 @@ impl Candidate {
     /// The state of a deleted Lease. Its holder keeps its term, and recreates the Lease when it notices.
     fn after_deletion(&self, now: Now, before: Option<Observed>) -> Observed {
         let ours = self.term.is_some_and(|term| now.boot < term.until);
-        let (record, free) = match before {
+        let (record, free_at) = match before {
             Some(Observed { record, .. }) => {
                 let length = self.timing.lease.max(record.duration());
                 (record, now.boot + length)
             }
             None => (Record::default(), now.boot),
         };
-        Observed { version: None, record, since: now.boot, free, ours }
+        Observed { version: None, record, since: now.boot, free_at, ours }
     }
 
     /// The state of a new version of the Lease, and whether an edit has shortened this host's term.
@@ -466,39 +467,47 @@ impl Candidate {
         is_own_write: bool,
     ) -> (Observed, bool) {
         let mut is_shortened = false;
-        // Each arm gives when the record was first seen, when others may take the Lease, and
-        // whether this host wrote it.
-        let (since, free_at, is_ours) = match before {
+        let mut since = now.boot;
+        let free_at;
+        let ours;
+
+        match before {
             // Only metadata, such as a label, has changed.
-            Some(before) if before.record == record => (before.since, before.free, before.ours),
+            Some(before) if before.record == record => {
+                since = before.since;
+                free_at = before.free_at;
+                ours = before.ours;
+            }
             Some(before) if record.is_edit_of(&before.record) => {
                 let was_ours = before.ours && before.record.holder == self.name;
-                if was_ours && (record.holder.is_empty() || record.holder == self.name) {
-                    // No other host holds the Lease, and they all wait after an edit, so it stays ours.
+                let names_other_host = !record.holder.is_empty() && record.holder != self.name;
+                // The other hosts all wait after an edit, so the Lease stays ours unless it names one.
+                ours = was_ours && !names_other_host;
+                if ours {
                     is_shortened = record.duration() < before.record.duration();
-                    (now.boot, now.boot, true)
+                    free_at = now.boot;
                 } else {
                     // The holder may not have seen the edit yet.
-                    let length = before.record.term().max(record.term());
-                    (now.boot, now.boot + length, false)
+                    free_at = now.boot + before.record.term().max(record.term());
                 }
             }
-            Some(before) => (now.boot, self.free(now, &record, before), is_own_write),
+            Some(before) => {
+                free_at = self.free_after_write(now, &record, before);
+                ours = is_own_write;
+            }
             // On the first read, a record with our name is from this host's previous agent, presumed dead.
             None => {
-                let free_at = now.boot + record.term();
-                (now.boot, free_at, is_own_write || record.holder == self.name)
+                free_at = now.boot + record.term();
+                ours = is_own_write || record.holder == self.name;
             }
-        };
+        }
 
-        (
-            Observed { version: Some(version), record, since, free: free_at, ours: is_ours },
-            is_shortened,
-        )
+        let observed = Observed { version: Some(version), record, since, free_at, ours };
+        (observed, is_shortened)
     }
 
     /// When the Lease becomes available, given that `record` was first observed at `now`.
-    fn free(&self, now: Now, record: &Record, before: &Observed) -> Duration {
+    fn free_after_write(&self, now: Now, record: &Record, before: &Observed) -> Duration {
         // A client-go process that resumes after a long pause may release another host's Lease. Give that holder time
         // to notice.
         let doubtful = record.is_released_by_client_go() && !before.ours;
@@ -532,14 +541,16 @@ impl Candidate {
             Permission::WhenFree(_) | Permission::None => false,
         };
 
-        self.next = if must_overwrite {
+        let must_release = !self.fit;
+
+        self.next_request_at = if must_overwrite {
             now.boot
-        } else if self.holds() && (may_write || !self.fit) {
+        } else if self.holds() && (may_write || must_release) {
             // Renew immediately after an agent restart or a deletion of the Lease.
             let has_current_term = self.fit && self.term.is_some() && observed.version.is_some();
             if has_current_term { observed.since + self.timing.retry } else { now.boot }
         } else {
-            self.draw_follower_request_time(now, observed.free, may_write)
+            self.draw_follower_request_time(now, observed.free_at, may_write)
         };
     }
 
@@ -583,7 +594,7 @@ impl Candidate {
     /// Marks the request that is due as pending, and returns it.
     fn start_request(&mut self, now: Now) -> Option<Request> {
         let must_verify = self.unverified.take().is_some();
-        if !must_verify && now.boot < self.next {
+        if !must_verify && now.boot < self.next_request_at {
             return None;
         }
 
@@ -596,7 +607,7 @@ impl Candidate {
             return Some(Request::Look);
         };
 
-        self.stamp = record.renewed;
+        self.last_renew_time = record.renewed;
         if self.unconfirmed.len() == MAX_UNCONFIRMED {
             self.unconfirmed.remove(0);
         }
@@ -609,37 +620,53 @@ impl Candidate {
 
     /// The record that renews, releases or acquires the Lease; `None` if this host must not write.
     fn next_record(&self, now: Now, observed: &Observed) -> Option<Record> {
-        let stamp = next_renew_time(self.stamp, now.wall);
+        let renew_time = next_renew_time(self.last_renew_time, now.wall);
         // Other hosts round up too, and an unchanged timestamp would look like a manual edit.
-        let stamp = if stamp == observed.record.renewed { stamp + 1 } else { stamp };
+        let renew_time =
+            if renew_time == observed.record.renewed { renew_time + 1 } else { renew_time };
 
         let holds = self.holds();
         let last = &observed.record;
         if !self.fit {
-            return holds.then(|| last.released(stamp));
+            return holds.then(|| last.released(renew_time));
         }
 
-        let epoch_by_record = match &observed.version {
-            _ if holds => last.transitions,
-            // The Lease has never existed.
-            None if *last == Record::default() => 0,
-            _ => last.next_transitions(),
-        };
-        let transitions = match self.permission {
-            Permission::WhenFree(min_epoch) if self.free_at()? <= now.boot => min_epoch
-                .filter(|min_epoch| is_newer(*min_epoch, epoch_by_record))
-                .unwrap_or(epoch_by_record),
-            Permission::WhenFree(_) | Permission::None => return None,
-            Permission::Always(epoch) => epoch,
-        };
-
+        let transitions = self.epoch_to_write(now, observed)?;
+        let continues_term = holds && transitions == last.transitions;
         Some(Record {
             holder: self.name.clone(),
             seconds: self.timing.lease.as_secs() as u32,
-            acquired: if holds && transitions == last.transitions { last.acquired } else { stamp },
-            renewed: stamp,
+            acquired: if continues_term { last.acquired } else { renew_time },
+            renewed: renew_time,
             transitions,
         })
+    }
+
+    /// The epoch of a renewal or an acquisition; `None` if neither is permitted now.
+    fn epoch_to_write(&self, now: Now, observed: &Observed) -> Option<u32> {
+        let min_epoch = match self.permission {
+            Permission::None => return None,
+            Permission::Always(epoch) => return Some(epoch),
+            Permission::WhenFree(min_epoch) => min_epoch,
+        };
+        if now.boot < self.free_at()? {
+            return None;
+        }
+
+        let last = &observed.record;
+        let has_never_existed = observed.version.is_none() && *last == Record::default();
+        let epoch = if self.holds() {
+            last.transitions
+        } else if has_never_existed {
+            0
+        } else {
+            last.next_transitions()
+        };
+
+        match min_epoch {
+            Some(min_epoch) if is_newer(min_epoch, epoch) => Some(min_epoch),
+            _ => Some(epoch),
+        }
     }
 
     /// A random number in `0.0..1.0`, from splitmix64.

@@ -47,7 +47,10 @@ fn describe_foreign_owner(lease: &Value, is_node: impl Fn(&str) -> bool) -> Opti
     // or unnamed.
     let may_be_ours = managers.is_empty() || managers.iter().copied().any(is_unnamed);
     let is_go = managers.iter().any(|manager| manager.starts_with(GO_MANAGER_PREFIX));
-    if is_go || may_be_ours && (holder.is_empty() || is_node(holder)) {
+    if is_go {
+        return None;
+    }
+    if may_be_ours && (holder.is_empty() || is_node(holder)) {
         return None;
     }
 

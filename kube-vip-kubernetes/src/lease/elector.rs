@@ -86,7 +86,7 @@ struct LeaseProtocol {
     waits: bool,
     last_error: LastError,
     /// When the current run of RBAC denials began.
-    forbidden: Option<Duration>,
+    forbidden_since: Option<Duration>,
     obstacle: Option<String>,
     /// The last logged error from reloading credentials.
     last_reload_error: Option<String>,
@@ -203,7 +203,7 @@ impl Protocol for LeaseProtocol {
     }
 
     async fn on_response(&mut self, now: Duration, (is_read, result): Self::Response) -> Event {
-        let (answer, error) = self.api.ended(is_read, result);
+        let (answer, error) = self.api.classify_response(is_read, result);
 
         let is_recent_denial = self.note_denial(now, error.as_ref());
         if !is_recent_denial {
@@ -237,7 +237,7 @@ impl Protocol for LeaseProtocol {
         // A renewal that is still in flight causes one conflict.
         for _ in 0..2 {
             let read = self.api.send(Request::Look).await;
-            let (answer, _) = self.api.ended(/* is_read */ true, read);
+            let (answer, _) = self.api.classify_response(/* is_read */ true, read);
             let Answer::Is(ObservedLease { lease: Some((version, last)) }) = answer else {
                 return false;
             };
@@ -247,7 +247,9 @@ impl Protocol for LeaseProtocol {
 
             let record = last.shortened(seconds, wall_clock());
             let write = self.api.send(Request::Write { over: Some(version), record }).await;
-            if let (Answer::Written(_), _) = self.api.ended(/* is_read */ false, write) {
+            if let (Answer::Written(_), _) =
+                self.api.classify_response(/* is_read */ false, write)
+            {
                 return true;
             }
         }
@@ -261,7 +263,7 @@ impl Protocol for LeaseProtocol {
                 () = self.machine.changed() => return Event::Wake,
             };
             match change {
-                Ok(lease) => return Event::Heard(self.api.see(lease)),
+                Ok(lease) => return Event::Heard(self.api.observe(lease)),
                 Err(error) => {
                     self.restarts.note(format_args!("Lease {}", self.settings.lease), &error);
                 }
@@ -283,7 +285,7 @@ impl LeaseProtocol {
     fn report_obstacle(&mut self, now: Duration) {
         let Settings { lease, name, server, .. } = &self.settings;
         let has_namesake = self.machine.candidate().has_namesake();
-        let is_forbidden = self.forbidden.is_some_and(|since| since + FORBIDDEN_GRACE <= now);
+        let is_forbidden = self.forbidden_since.is_some_and(|since| since + FORBIDDEN_GRACE <= now);
 
         let obstacle = if has_namesake {
             Some(format!(
@@ -337,7 +339,7 @@ impl LeaseProtocol {
             restarts: Restarts::default(),
             waits: false,
             last_error: LastError::default(),
-            forbidden: None,
+            forbidden_since: None,
             obstacle: None,
             last_reload_error: None,
         }
@@ -374,10 +376,10 @@ impl LeaseProtocol {
     /// while an API server starts, and until kubeadm has granted its admin's permissions.
     fn note_denial(&mut self, now: Duration, error: Option<&kube::Error>) -> bool {
         if !error.is_some_and(error::is_forbidden) {
-            self.forbidden = None;
+            self.forbidden_since = None;
             return false;
         }
-        let since = *self.forbidden.get_or_insert(now);
+        let since = *self.forbidden_since.get_or_insert(now);
         now.saturating_sub(since) < FORBIDDEN_GRACE
     }
 }

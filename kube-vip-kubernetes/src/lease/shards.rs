@@ -153,12 +153,17 @@ pub struct ShardChecker {
     server: LazyClient,
     request_timeout: Duration,
     /// Held shards of other counts, each with its record and when that was first seen.
-    others: BTreeMap<String, (Record, Instant)>,
+    differing_shards: BTreeMap<String, (Record, Instant)>,
 }
 
 impl ShardChecker {
     pub fn new(shards: Shards, server: Access, request_timeout: Duration) -> Self {
-        Self { shards, server: LazyClient::new(server), request_timeout, others: BTreeMap::new() }
+        Self {
+            shards,
+            server: LazyClient::new(server),
+            request_timeout,
+            differing_shards: BTreeMap::new(),
+        }
     }
 
     /// Describes a Lease with a conflicting shard count, if there is one.
@@ -204,7 +209,7 @@ impl ShardChecker {
     fn evaluate(&mut self, leases: &[Lease], now: Instant) -> (Option<String>, Vec<Lease>) {
         let mut conflict = None;
         let mut expired = Vec::new();
-        let mut others = BTreeMap::new();
+        let mut differing_shards = BTreeMap::new();
 
         for lease in leases {
             let name = lease.name_any();
@@ -215,12 +220,12 @@ impl ShardChecker {
 
             // The other shards stop counting once their record has been unchanged for a whole term.
             if name != self.shards.first.name {
-                let since = match self.others.remove(&name) {
+                let since = match self.differing_shards.remove(&name) {
                     Some((known, since)) if known == record => since,
                     _ => now,
                 };
                 let has_expired = since + record.duration() <= now;
-                others.insert(name.clone(), (record, since));
+                differing_shards.insert(name.clone(), (record, since));
                 if has_expired {
                     expired.push(lease.clone());
                     continue;
@@ -232,7 +237,7 @@ impl ShardChecker {
             });
         }
 
-        self.others = others;
+        self.differing_shards = differing_shards;
         (conflict, expired)
     }
 

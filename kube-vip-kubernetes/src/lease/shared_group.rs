@@ -33,7 +33,7 @@ impl SharedGroup {
     /// Reads or changes the group, and wakes the tasks that this concerns.
     pub fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
         let State { group, elections } = &mut *self.lock();
-        let wake = group.wake();
+        let previous_wake = group.wake();
         let result = access(group);
 
         for lease in group.take_changed() {
@@ -41,7 +41,9 @@ impl SharedGroup {
                 election.notify_one();
             }
         }
-        if std::mem::take(&mut group.has_new_role) || group.wake() < wake {
+
+        let has_new_role = std::mem::take(&mut group.has_new_role);
+        if has_new_role || group.wake() < previous_wake {
             self.0.due.notify_one();
         }
         result

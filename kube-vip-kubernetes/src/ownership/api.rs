@@ -217,9 +217,13 @@ impl Api for RegistryApi {
         self.list_leases(&client, &in_large_namespaces, &mut leases).await;
 
         // Where a list has failed, each round still makes some progress.
-        let unread = by_namespace(&names).filter(|names| !leases.contains_key(names[0]));
-        let unread: Vec<&LeaseName> =
-            unread.flat_map(|names| names.iter().copied().take(MAX_GETS)).collect();
+        let mut unread: Vec<&LeaseName> = Vec::new();
+        for in_namespace in by_namespace(&names) {
+            let is_listed = leases.contains_key(in_namespace[0]);
+            if !is_listed {
+                unread.extend(in_namespace.iter().copied().take(MAX_GETS));
+            }
+        }
 
         let forbidden = self.get_leases(&client, &unread, &mut leases).await;
         self.list_leases(&client, &forbidden, &mut leases).await;

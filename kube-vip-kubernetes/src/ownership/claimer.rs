@@ -106,8 +106,8 @@ pub struct Claimer<K, A, L> {
     /// Addresses given back to another host. No claim to them may be inherited, since that skips the probe.
     yielded: BTreeSet<IpAddr>,
     /// A write may still be in flight, and only a newer one invalidates it.
-    is_uncertain: bool,
-    is_full: bool,
+    is_write_uncertain: bool,
+    is_registry_full: bool,
     forbidden: Option<(String, Duration)>,
     obstacle: Option<String>,
 }
@@ -124,8 +124,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             expiry: Expiry::default(),
             cleared: BTreeMap::new(),
             yielded: BTreeSet::new(),
-            is_uncertain: false,
-            is_full: false,
+            is_write_uncertain: false,
+            is_registry_full: false,
             forbidden: None,
             obstacle: None,
         }
@@ -149,7 +149,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     pub async fn round(&mut self) -> Outcome {
         self.obstacle = None;
         self.yield_to_returned_hosts();
-        if !self.refresh_and_find_work() {
+        let has_work = self.refresh_and_find_work();
+        if !has_work {
             return if self.has_pending() { Outcome::Blocked } else { Outcome::Idle };
         }
 
@@ -214,15 +215,19 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             format!("{address} is left to the older agent that holds Lease {lease} of a Service at the same address")
         });
 
-        let is_recordable =
-            |address| ownership.grants().contains_key(address) || ownership.is_claimable(address);
-        self.is_uncertain
-            || ownership.has_surplus
-            || ownership.pending().any(is_recordable)
-            || self
-                .forbidden
-                .as_ref()
-                .is_some_and(|(_, at)| *at + FORBIDDEN_RETRY <= ownership.now())
+        if self.is_write_uncertain || ownership.has_surplus {
+            return true;
+        }
+
+        let has_recordable_address = ownership.pending().any(|address| {
+            ownership.grants().contains_key(address) || ownership.is_claimable(address)
+        });
+        if has_recordable_address {
+            return true;
+        }
+
+        let Some((_, forbidden_at)) = &self.forbidden else { return false };
+        *forbidden_at + FORBIDDEN_RETRY <= ownership.now()
     }
 
     /// Reads the registry, writes the claims that are available, and grants them. Returns the
@@ -251,9 +256,11 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
         let is_new_tenure =
             claims.iter().any(|claim| !claim.is_recorded && !claim.addresses.is_empty());
-        if self.is_uncertain || is_new_tenure || !self.entries(&claims).eq(own_entries) {
+        let must_write =
+            self.is_write_uncertain || is_new_tenure || !self.entries(&claims).eq(own_entries);
+        if must_write {
             let result = self.api.write_registry(text).await;
-            self.is_uncertain = matches!(result, Err(ApiError::Failed(_)));
+            self.is_write_uncertain = matches!(result, Err(ApiError::Failed(_)));
             self.forbidden = None;
             self.tolerate_forbidden(result)?;
         } else {
@@ -320,8 +327,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         claims: &mut [Claim],
     ) -> String {
         let text = self.merged(registry, claims).to_string();
-        self.is_full = !new.is_empty() && text.len() > MAX_BYTES - RESERVED_BYTES;
-        if !self.is_full {
+        self.is_registry_full = !new.is_empty() && text.len() > MAX_BYTES - RESERVED_BYTES;
+        if !self.is_registry_full {
             return text;
         }
 
@@ -358,7 +365,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             // This node holds that Lease object now, so any other claimant's tenure is over.
             if is_ours || is_held {
                 entry.claimant = None;
-            } else if self.is_full || !entry.addresses.is_disjoint(&wanted) {
+            } else if self.is_registry_full || !entry.addresses.is_disjoint(&wanted) {
                 blocking_entries.push(entry);
             }
         }
@@ -403,8 +410,9 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             let released = entries.iter_mut().filter(|entry| entry.claimant.is_none());
             for Entry { lease, addresses, .. } in released {
                 addresses.retain(|address| {
-                    !claimed.contains(address)
-                        && assignments.get(address).is_some_and(|assigned| **assigned == *lease)
+                    let is_still_assigned =
+                        assignments.get(address).is_some_and(|assigned| **assigned == *lease);
+                    is_still_assigned && !claimed.contains(address)
                 });
             }
         }
@@ -458,7 +466,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
         let now = self.now();
         self.cleared.extend(free.iter().map(|address| (*address, now)));
-        !free.is_empty() && !self.is_full
+        !free.is_empty() && !self.is_registry_full
     }
 
     /// Describes why a legacy agent may still answer for `address` under the Lease `name`, if one may.

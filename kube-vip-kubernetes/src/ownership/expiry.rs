@@ -31,7 +31,7 @@ impl Expiry {
     ) -> bool {
         // A recreated Lease says nothing about the holder of the deleted one.
         let record = lease.filter(|lease| lease.uid == entry.uid).map(|lease| &lease.record);
-        let idle = self.note_read(&entry.lease, &entry.uid, record, read);
+        let idle = self.track_idle_time(&entry.lease, &entry.uid, record, read);
 
         let is_superseded = record.is_some_and(|record| {
             u64::from(record.transitions) != entry.epoch || record.is_released_by_holder()
@@ -56,7 +56,7 @@ impl Expiry {
         }
 
         let term = if is_released { Duration::ZERO } else { lease.record.duration() };
-        let idle = self.note_read(name, &lease.uid, Some(&lease.record), read);
+        let idle = self.track_idle_time(name, &lease.uid, Some(&lease.record), read);
         // client-go polls at up to 2.2 retry periods.
         idle < term + 3 * timing.retry
     }
@@ -66,7 +66,7 @@ impl Expiry {
     }
 
     /// Notes a read. Returns the time from the first response that showed `record` until the latest request.
-    fn note_read(
+    fn track_idle_time(
         &mut self,
         name: &LeaseName,
         uid: &str,
@@ -74,8 +74,11 @@ impl Expiry {
         read: &Range<Duration>,
     ) -> Duration {
         let key = (name.clone(), uid.to_owned());
-        let unchanged = self.0.get(&key).filter(|known| known.record.as_ref() == record);
-        let since = unchanged.map_or(read.end, |known| known.since);
+        let since = match self.0.get(&key) {
+            Some(known) if known.record.as_ref() == record => known.since,
+            _ => read.end,
+        };
+
         self.0.insert(key, Observation { record: record.cloned(), since, last_read: read.end });
         read.start.saturating_sub(since)
     }

@@ -184,19 +184,21 @@ impl<K: Kernel> Ownership<K> {
         let state = self.state(name);
 
         let last_renewed = state.renewed.replace(*renewed);
-        let is_update = last_renewed.is_some_and(|last| last != *renewed);
-        let is_written_by_peer = is_update && state.holder == Holder::Peer && holder != node;
-        state.is_active |= is_written_by_peer;
+        let is_renewal = last_renewed.is_some_and(|last| last != *renewed);
+        let is_written_by_peer = is_renewal && state.holder == Holder::Peer && holder != node;
+        if is_written_by_peer {
+            state.is_active = true;
+        }
 
-        let holder = if holder.is_empty() || holder == node {
+        let other_holder = if holder.is_empty() || holder == node {
             Holder::None
         } else if lease.is_legacy {
             Holder::Legacy
         } else {
             Holder::Peer
         };
-        let has_changed = state.holder != holder;
-        state.holder = holder;
+        let has_changed = state.holder != other_holder;
+        state.holder = other_holder;
         has_changed
     }
 
@@ -418,28 +420,28 @@ impl<K: Kernel> Ownership<K> {
     /// One claim for each held Lease. A moving address is in both: if the response to the write is lost, it stays
     /// granted under the old one.
     pub(super) fn claims(&self) -> Vec<Claim> {
-        let claims = self.leases.iter().filter_map(|(lease, state)| {
-            let tenure = state.tenure.clone()?;
-            let new = state
-                .assigned
-                .difference(&state.granted)
-                .filter(|address| self.is_claimable(address));
-            let addresses = state.granted.iter().chain(new).copied().collect();
-            Some(Claim {
+        let mut claims = Vec::new();
+        for (lease, state) in &self.leases {
+            let Some(tenure) = state.tenure.clone() else { continue };
+
+            let ungranted = state.assigned.difference(&state.granted);
+            let claimable = ungranted.filter(|address| self.is_claimable(address));
+            let addresses = state.granted.iter().chain(claimable).copied().collect();
+            claims.push(Claim {
                 lease: (**lease).clone(),
                 tenure,
                 is_recorded: state.is_recorded(),
                 may_inherit: state.is_active,
                 addresses,
-            })
-        });
-        claims.collect()
+            });
+        }
+        claims
     }
 
     /// Grants what the registry has accepted, as far as it is still wanted.
     pub(super) fn commit(&mut self, Claim { lease, tenure, addresses, .. }: &Claim) {
-        let Some(current) = self.tenure(lease).filter(|current| current.id == tenure.id).cloned()
-        else {
+        let running = self.tenure(lease).filter(|running| running.id == tenure.id);
+        let Some(current) = running.cloned() else {
             // The claim's tenure has ended meanwhile.
             self.has_surplus |= !addresses.is_empty();
             return;
@@ -463,11 +465,12 @@ impl<K: Kernel> Ownership<K> {
 
         // The claim's other addresses are granted now.
         for address in addresses.iter().filter(|address| !granted.contains(address)) {
-            if !assigned.contains(address) || self.legacy_companion(address).is_some() {
+            let is_wanted = assigned.contains(address) && self.legacy_companion(address).is_none();
+            if is_wanted {
+                self.grant(lease, address, term);
+            } else {
                 self.has_surplus = true;
-                continue;
             }
-            self.grant(lease, address, term);
         }
     }
 
@@ -497,12 +500,16 @@ impl<K: Kernel> Ownership<K> {
         let is_overdue =
             tenure.is_some_and(|tenure| tenure.since + self.timing.request() <= self.now());
 
-        let is_secured = |lease| {
-            self.tenure(lease).is_some()
-                || self.is_used(lease) && self.holder(lease) == Holder::Peer
-        };
-        self.legacy_companion(address).is_none()
-            && (is_overdue || companions.iter().all(is_secured))
+        if self.legacy_companion(address).is_some() {
+            return false;
+        }
+        is_overdue || companions.iter().all(|lease| self.is_secured(lease))
+    }
+
+    /// Whether legacy agents cannot take a companion Lease, because this node holds it, or a peer
+    /// does for another address.
+    fn is_secured(&self, lease: &LeaseName) -> bool {
+        self.tenure(lease).is_some() || (self.is_used(lease) && self.holder(lease) == Holder::Peer)
     }
 
     fn extend(&mut self, address: &IpAddr, term: Term) {

@@ -375,7 +375,8 @@ impl<'a> Leader<'a> {
         if self.settings.election.lease.name != CLOUD_PROVIDER_LEASE {
             wanted.retain(|name, _| {
                 let service = &services[name];
-                is_ours(service) || (!service.stays && service.assignment.from_pool.is_some())
+                let releases_our_address = !service.stays && service.assignment.from_pool.is_some();
+                is_ours(service) || releases_our_address
             });
         }
 
@@ -383,11 +384,7 @@ impl<'a> Leader<'a> {
         let due = due_updates(&self.unconfirmed, wanted, services);
 
         self.problems.send_replace(problems.clone());
-        let problems = problems.into_iter().filter_map(|(name, problem)| {
-            let uid = Arc::clone(&services.get(&name)?.uid);
-            Some((name, (uid, problem)))
-        });
-        let all_reported = self.reporter.report(problems.collect());
+        let all_reported = self.reporter.report(with_uids(problems, services));
         (due, all_reported)
     }
 
@@ -483,6 +480,20 @@ impl<'a> Leader<'a> {
     }
 }
 
+/// Adds each Service's UID to its problem.
+fn with_uids(
+    problems: Problems,
+    services: &BTreeMap<Name, Service>,
+) -> BTreeMap<Name, (Arc<str>, Problem)> {
+    let mut identified = BTreeMap::new();
+    for (name, problem) in problems {
+        if let Some(service) = services.get(&name) {
+            identified.insert(name, (Arc::clone(&service.uid), problem));
+        }
+    }
+    identified
+}
+
 /// The Services with unconfirmed writes, as they will be after them.
 fn written_services<'a>(
     unconfirmed: &'a BTreeMap<Name, UnconfirmedWrite>,
@@ -518,8 +529,8 @@ fn due_updates(
 
 /// The UIDs of the Services within the scope. A new one waits until the agent's own watch has shown it.
 fn admitted(scope: &mut Scope, services: &BTreeMap<Name, Service>) -> HashSet<Arc<str>> {
-    let judged = scope.services.borrow_and_update().clone();
-    let mut uids = scope::admitted(&judged.unwrap_or_default());
+    let verdicts = scope.services.borrow_and_update().clone();
+    let mut uids = scope::admitted(&verdicts.unwrap_or_default());
 
     // Other namespaces have no verdict, so they are served only in place of the cloud provider.
     if let Some(namespace) = &scope.namespace

@@ -70,11 +70,11 @@ impl Problem {
         reserved: &BTreeSet<IpAddr>,
     ) -> Self {
         let all = ranges.flat_map(|range| range.addresses(family));
-        let mut all = all.filter(|address| !address.is_unspecified()).peekable();
-        let Some(&address) = all.peek() else { return Self::NoRange { key, family } };
+        let mut addresses = all.filter(|address| !address.is_unspecified()).peekable();
+        let Some(&first) = addresses.peek() else { return Self::NoRange { key, family } };
 
-        if all.all(|address| reserved.contains(&address)) {
-            return Self::Reserved { key, address };
+        if addresses.all(|address| reserved.contains(&address)) {
+            return Self::Reserved { key, address: first };
         }
         Self::Exhausted { key, family }
     }

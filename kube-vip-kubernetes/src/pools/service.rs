@@ -156,7 +156,8 @@ impl AddressFields {
             return Some(Self { address: None, from_pool: self.addresses.clone(), ..self.clone() });
         }
 
-        if allocated == requested || first_address(allocated) == Some(requested) {
+        let is_request_met = allocated == requested || first_address(allocated) == Some(requested);
+        if is_request_met {
             return None;
         }
         Some(Self {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use kube_vip_types::pools::Family;
+use kube_vip_types::pools::{Family, Pool};
 use serde::{Deserialize, Serialize};
 
 use super::policy::Policy;
@@ -25,20 +25,32 @@ pub struct PoolUsage {
     pub auto_assign: bool,
 }
 
+/// What [`Policy::usage`] needs of a named pool or a namespace's pool.
+struct PoolRanges<'a> {
+    name: &'a str,
+    ranges: &'a [Pool],
+    is_metallb: bool,
+    auto_assign: bool,
+}
+
 impl Policy {
     /// The size of each pool and how many of the `used` addresses it has, per IP version.
     pub fn usage(&self, used: &BTreeSet<IpAddr>) -> Vec<PoolUsage> {
-        let named = self
-            .pools()
-            .map(|(name, pool)| (name, &pool.ranges[..], pool.is_metallb, pool.auto_assign));
-        let by_namespace = self.by_namespace.valid().map(|(key, pool)| {
-            let is_metallb = false;
-            let auto_assign = self.metallb.is_none();
-            (key, std::slice::from_ref(pool), is_metallb, auto_assign)
+        let named = self.pools().map(|(name, pool)| PoolRanges {
+            name,
+            ranges: &pool.ranges,
+            is_metallb: pool.is_metallb,
+            auto_assign: pool.auto_assign,
+        });
+        let by_namespace = self.by_namespace.valid().map(|(key, pool)| PoolRanges {
+            name: key,
+            ranges: std::slice::from_ref(pool),
+            is_metallb: false,
+            auto_assign: self.metallb.is_none(),
         });
 
         let mut usages = Vec::new();
-        for (name, ranges, is_metallb, auto_assign) in named.chain(by_namespace) {
+        for PoolRanges { name, ranges, is_metallb, auto_assign } in named.chain(by_namespace) {
             let source = if is_metallb { "IPAddressPool" } else { "ConfigMap" };
             for family in [Family::V4, Family::V6] {
                 let sizes = ranges.iter().map(|range| range.size(family));

@@ -62,10 +62,13 @@ impl Cached for Service {
             return None;
         }
 
-        let is_known = |name: &str| Annotations::NAMES.contains(&name) || WRITTEN.contains(&name);
-        let unknown = annotations(object).map(|(name, _)| name).filter(|name| !is_known(name));
+        let names = annotations(object).map(|(name, _)| name);
+        let unknown =
+            names.filter(|name| !Annotations::NAMES.contains(name) && !WRITTEN.contains(name));
         let has_family = |name| spec.ip_families.iter().any(|family| family == name);
         let policy = spec.external_traffic_policy.as_deref();
+
+        // These two are stored like annotations.
         let manager = status_manager(object).map(|name| (Annotations::STATUS_MANAGER, name));
         let feature = proxy_feature(object).map(|key| (Annotations::PROXY_FEATURE, key));
 

@@ -71,7 +71,7 @@ impl<W: Wanted> Statuses<W> {
             services,
             is_record,
             compared: Compared::default(),
-            tried: BTreeMap::new(),
+            last_attempts: BTreeMap::new(),
             limiter: RateLimiter::new(RATE),
             conflicts,
             errors: LastErrors::new(),
@@ -101,10 +101,19 @@ struct Writer<W> {
     is_record: bool,
     compared: Compared<W>,
     /// The last attempted write and its time, for each Service that does not match yet.
-    tried: BTreeMap<Name, (W, Instant)>,
+    last_attempts: BTreeMap<Name, (W, Instant)>,
     limiter: RateLimiter<Name>,
     conflicts: ConflictReporter,
     errors: LastErrors<Name>,
+}
+
+/// What a comparison of the statuses leaves to do.
+struct WritePlan<W> {
+    due: Vec<W>,
+    /// When the next rate-limited write may be sent.
+    rate_limit_ends: Option<Instant>,
+    /// The rate-limited Services.
+    contested: Contested,
 }
 
 /// The last comparison of desired and actual statuses.
@@ -147,7 +156,8 @@ impl<W: Wanted> Writer<W> {
     async fn run(mut self, mut updates: watch::Receiver<CowMap<Name, W>>) {
         let mut backlog_since = None;
         loop {
-            let (due, rate_limit_ends, contested) = self.due(&updates.borrow_and_update());
+            let WritePlan { due, rate_limit_ends, contested } =
+                self.plan_writes(&updates.borrow_and_update());
             self.report(contested).await;
 
             if let Some(until) = self.postpone_backlog(due.len(), &mut backlog_since) {
@@ -198,19 +208,21 @@ impl<W: Wanted> Writer<W> {
     fn next_retry(&self) -> Option<Instant> {
         let now = Instant::now();
         let retries = self
-            .tried
+            .last_attempts
             .iter()
             .map(|(name, (_, at))| self.limiter.next(name, now).max(*at + RETRY_INTERVAL));
         retries.min()
     }
 
-    /// Returns the writes that are due, the time of the next rate-limited one, and the rate-limited Services.
-    fn due(&mut self, wanted: &CowMap<Name, W>) -> (Vec<W>, Option<Instant>, Contested) {
+    /// Finds the outdated statuses, and forgets the attempts and errors that no longer apply.
+    fn plan_writes(&mut self, wanted: &CowMap<Name, W>) -> WritePlan<W> {
         let services = self.services.borrow_and_update().clone();
         self.compared.update(wanted, services.unwrap_or_default(), self.is_record);
+
         let Compared { services, outdated, .. } = &self.compared;
-        self.tried
-            .retain(|name, (tried, _)| wanted.get(name) == Some(tried) && outdated.contains(name));
+        self.last_attempts.retain(|name, (attempted, _)| {
+            wanted.get(name) == Some(attempted) && outdated.contains(name)
+        });
         self.errors.retain(|name| outdated.contains(name));
 
         let now = Instant::now();
@@ -226,11 +238,15 @@ impl<W: Wanted> Writer<W> {
                 if let Some(service) = services.get(name) {
                     contested.insert(name.clone(), Arc::clone(&service.uid));
                 }
-            } else if self.tried.get(name).is_none_or(|(_, at)| at.elapsed() >= RETRY_INTERVAL) {
+                continue;
+            }
+
+            let last_attempt = self.last_attempts.get(name);
+            if last_attempt.is_none_or(|(_, at)| at.elapsed() >= RETRY_INTERVAL) {
                 due.push(wanted.clone());
             }
         }
-        (due, rate_limit_ends, contested)
+        WritePlan { due, rate_limit_ends, contested }
     }
 
     async fn report(&mut self, contested: Contested) {
@@ -249,7 +265,7 @@ impl<W: Wanted> Writer<W> {
         // Record the attempt first, so that a failure to create the client is retried too.
         let now = Instant::now();
         for wanted in due {
-            self.tried.insert(wanted.name().clone(), (wanted.clone(), now));
+            self.last_attempts.insert(wanted.name().clone(), (wanted.clone(), now));
         }
 
         let client = match self.server.client().await {
@@ -337,7 +353,8 @@ async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::R
     let mut object = api.get(&name.name).await?;
 
     // A recreated Service would take the address in its status for its own.
-    if wanted.uid().is_some() && wanted.uid() != object.metadata.uid.as_deref() {
+    let is_recreated = wanted.uid().is_some() && wanted.uid() != object.metadata.uid.as_deref();
+    if is_recreated {
         return Ok(());
     }
 

@@ -158,7 +158,11 @@ pub(super) fn setting<'a>(container: &'a Value, variable: &str, flag: &str) -> O
     let mut arguments = items(&container["args"]).map(text);
     while let Some(argument) = arguments.next() {
         if argument == flag {
-            return Some(arguments.next().filter(|next| !next.starts_with('-')).unwrap_or("true"));
+            return match arguments.next() {
+                Some(value) if !value.starts_with('-') => Some(value),
+                // A flag without a value is a boolean.
+                _ => Some("true"),
+            };
         }
         if let Some((name, value)) = argument.split_once('=')
             && name == flag

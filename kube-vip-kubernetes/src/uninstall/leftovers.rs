@@ -41,7 +41,8 @@ pub(super) async fn remove(
     let remove_annotation = json!({ "metadata": { "annotations": { &key: null } } });
     for node in cluster.list(NODES, ListParams::default()).await? {
         let name = name_of(&node);
-        if node["metadata"]["annotations"].get(&key).is_some() && !shared_nodes.contains(&name) {
+        let is_annotated = node["metadata"]["annotations"].get(&key).is_some();
+        if is_annotated && !shared_nodes.contains(&name) {
             cluster.merge(NODES, name, &remove_annotation).await?;
         }
     }
@@ -105,9 +106,9 @@ async fn remove_leases(
 }
 
 fn owns_lease(installation: &Installation, lease: &str) -> bool {
-    if lease.strip_prefix(&installation.services_lease()).is_some_and(is_lock_suffix)
-        || lease == installation.allocator_lease()
-    {
+    let is_services_lease =
+        lease.strip_prefix(&installation.services_lease()).is_some_and(is_lock_suffix);
+    if is_services_lease || lease == installation.allocator_lease() {
         return true;
     }
 

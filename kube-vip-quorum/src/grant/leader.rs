@@ -79,7 +79,7 @@ struct PendingMove {
     epoch: u64,
     to: NodeId,
     /// The target host was requested explicitly.
-    asked: bool,
+    is_requested: bool,
     released: bool,
     proposed: bool,
     nudge_at: Boot,
@@ -87,7 +87,7 @@ struct PendingMove {
 
 impl PendingMove {
     fn new(epoch: u64, to: NodeId) -> Self {
-        Self { epoch, to, asked: false, released: false, proposed: false, nudge_at: Boot(0) }
+        Self { epoch, to, is_requested: false, released: false, proposed: false, nudge_at: Boot(0) }
     }
 }
 
@@ -156,19 +156,22 @@ impl LeaderState {
             self.record_release(ask.node, held, cluster);
         }
 
-        let end = self.grants_until(now);
+        let grant_end = self.grants_until(now);
         let mut answer =
             GrantResponse { tenure: self.id, granted: Vec::new(), release: Vec::new() };
         for (vip, epoch) in cluster.of(ask.node) {
             let held = Held { vip, epoch };
-            if let Some(moving) = self.moving.get(&vip).filter(|moving| moving.epoch == epoch) {
+            // A VIP that is moving away is no longer granted, and must be released.
+            if let Some(moving) = self.moving.get(&vip)
+                && moving.epoch == epoch
+            {
                 if !moving.released {
                     answer.release.push(held);
                 }
                 continue;
             }
 
-            let Some(end) = end else { continue };
+            let Some(end) = grant_end else { continue };
             let basis = self.ledger.majority().unwrap_or_default();
             self.issued.insert(vip, IssuedGrant { node: ask.node, epoch, basis });
             let remaining = u64::try_from(end.since(now).as_nanos()).unwrap_or(u64::MAX);
@@ -186,7 +189,9 @@ impl LeaderState {
 
         // A VIP that was released unrequested needs a new epoch, even if it stays on the same host.
         let moving = self.moving.entry(held.vip).or_insert(PendingMove::new(held.epoch, node));
-        moving.released |= moving.epoch == held.epoch;
+        if moving.epoch == held.epoch {
+            moving.released = true;
+        }
 
         let grant = self.issued.get(&held.vip);
         if grant.is_some_and(|grant| grant.node == node && grant.epoch <= held.epoch) {
@@ -221,7 +226,7 @@ impl LeaderState {
         // A move that is already proposed to the log cannot be redirected.
         if !moving.proposed {
             moving.to = to;
-            moving.asked = true;
+            moving.is_requested = true;
         }
         Ok(())
     }
@@ -278,7 +283,7 @@ impl LeaderState {
         self.issued.retain(|_, issued| now < issued.basis.plus(self.timing.withheld()));
 
         let candidates = self.candidates(cluster, now);
-        let requested = self.moving.iter().filter(|(_, moving)| moving.asked);
+        let requested = self.moving.iter().filter(|(_, moving)| moving.is_requested);
         let requested: BTreeMap<_, _> = requested.map(|(vip, moving)| (*vip, moving.to)).collect();
         let holders =
             cluster.assignments.iter().map(|(vip, assignment)| (*vip, assignment.node)).collect();
@@ -306,23 +311,29 @@ impl LeaderState {
     /// proposed.
     fn update_move(&mut self, vip: &IpAddr, target: Option<NodeId>, cluster: &Cluster) -> bool {
         let assigned = cluster.assignments.get(vip).map(|assignment| assignment.node);
-        match (target, self.moving.get_mut(vip)) {
-            (_, Some(moving)) if moving.proposed => false,
-            // Cancel the move: the current host is the target again, or there is no candidate.
-            (to, Some(moving)) if (to.is_none() || to == assigned) && !moving.released => {
-                self.moving.remove(vip);
-                false
-            }
-            (Some(to), Some(moving)) => {
-                moving.to = to;
-                true
-            }
-            (Some(to), None) if Some(to) != assigned => {
+        let Some(moving) = self.moving.get_mut(vip) else {
+            if let Some(to) = target
+                && target != assigned
+            {
                 self.moving.insert(*vip, PendingMove::new(epoch_of(cluster, vip), to));
-                true
+                return true;
             }
-            _ => false,
+            return false;
+        };
+        if moving.proposed {
+            return false;
         }
+
+        // A released VIP needs a new epoch, so its move cannot be cancelled.
+        let is_needless = target.is_none() || target == assigned;
+        if is_needless && !moving.released {
+            self.moving.remove(vip);
+            return false;
+        }
+
+        let Some(to) = target else { return false };
+        moving.to = to;
+        true
     }
 
     /// Records that the state machine rejected a proposal, so that it is planned again.

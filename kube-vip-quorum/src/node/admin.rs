@@ -201,7 +201,8 @@ impl Inner {
 
         while silent_since.elapsed() < UNRESPONSIVE_TIMEOUT {
             let has_asked = self.lead().as_ref().map(|tenure| tenure.asks(node, self.clock.now()));
-            if has_asked.ok_or_else(not_leading)? {
+            let Some(has_asked) = has_asked else { return Err(not_leading()) };
+            if has_asked {
                 silent_since = Instant::now();
             }
             if silent_since - began >= UNRESPONSIVE_TIMEOUT {

@@ -22,7 +22,7 @@ impl Node {
     /// [`Cluster::unready`](crate::cluster::Cluster).
     pub fn set_sights(&self, results: &BTreeMap<String, CheckResult>) {
         if self.inner.reporter().see(results) {
-            self.inner.ask.notify_one();
+            self.inner.renew_now.notify_one();
         }
     }
 

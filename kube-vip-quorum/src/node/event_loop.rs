@@ -68,18 +68,18 @@ pub(super) async fn run(inner: Arc<Inner>) {
 
         let pause = inner.time_to_deadline(&state).await;
         // The watch channels close when Raft stops. The next iteration reports the cause.
-        let ended = tokio::select! {
+        let has_raft_stopped = tokio::select! {
             () = sleep(pause) => false,
             () = inner.wake.notified() => false,
-            () = inner.ask.notified() => {
+            () = inner.renew_now.notified() => {
                 state.next_request = Boot(0);
                 false
             }
             changed = applied.changed() => changed.is_err(),
             changed = metrics.changed() => changed.is_err(),
         };
-        if ended {
-            inner.ended.store(true, Ordering::Relaxed);
+        if has_raft_stopped {
+            inner.raft_stopped.store(true, Ordering::Relaxed);
         }
     }
 }
@@ -146,12 +146,17 @@ impl Inner {
         let now = self.clock.now();
         let mut due = state.next_request;
         if let Some(tenure) = &*self.lead() {
-            due = due.min(state.next_heartbeat).min(tenure.wake(now).unwrap_or(due));
+            due = due.min(state.next_heartbeat);
+            if let Some(wake) = tenure.wake(now) {
+                due = due.min(wake);
+            }
         }
 
         // A lease may expire before the next grant request.
         let first_expiry = self.holder().holding(now).map(|lease| lease.until).min();
-        due = due.min(first_expiry.unwrap_or(due));
+        if let Some(expiry) = first_expiry {
+            due = due.min(expiry);
+        }
 
         let withheld_until = self.voter.lock().await.until();
         let is_possible_candidate = self.lead().is_none() && self.is_voter();
@@ -180,7 +185,7 @@ impl Inner {
         let running = self.raft.metrics().borrow().running_state.clone();
         match running {
             Err(error) => Some(format!("Raft stopped on this host: {error}")),
-            Ok(()) if self.ended.load(Ordering::Relaxed) => {
+            Ok(()) if self.raft_stopped.load(Ordering::Relaxed) => {
                 Some("Raft stopped on this host".to_owned())
             }
             Ok(()) => None,
@@ -191,33 +196,39 @@ impl Inner {
     fn sync_leadership(&self, predecessor: Option<NodeId>, now: Boot) -> bool {
         let metrics = self.raft.server_metrics().borrow().clone();
         let leads = metrics.state == ServerState::Leader;
-        let id = elected(&metrics.vote).filter(|id| leads && id.leader == self.store.node());
+        let own_term = elected(&metrics.vote).filter(|id| leads && id.leader == self.store.node());
         // Only the vote on disk counts, as for every other voter.
-        let id = id.filter(|id| self.store.follows() == Some(*id));
+        let own_term = own_term.filter(|id| self.store.follows() == Some(*id));
 
         let mut lead = self.lead();
-        if lead.as_ref().map(LeaderState::id) == id {
+        if lead.as_ref().map(LeaderState::id) == own_term {
             return false;
         }
+        let Some(id) = own_term else {
+            *lead = None;
+            return false;
+        };
 
-        *lead = id.map(|id| {
-            let transferred_at = *self.named.lock().unwrap_or_else(PoisonError::into_inner);
-            let withheld = self.settings.timing.withheld();
-            // After the withholding period, the previous leader's grants have expired even after a transfer.
-            let origin = match transferred_at {
-                Some(time) if now < time.plus(withheld) => LeadershipOrigin::Named,
-                _ => LeadershipOrigin::Elected { after: predecessor },
-            };
+        let origin = self.leadership_origin(predecessor, now);
+        let voters = metrics.membership_config.membership().get_joint_config().clone();
+        tracing::info!(
+            term = id.term,
+            handover = origin == LeadershipOrigin::Named,
+            "elected quorum leader"
+        );
+        *lead = Some(LeaderState::new(id, self.settings.timing, Voters::new(voters), origin, now));
+        true
+    }
 
-            let voters = metrics.membership_config.membership().get_joint_config().clone();
-            tracing::info!(
-                term = id.term,
-                handover = origin == LeadershipOrigin::Named,
-                "elected quorum leader"
-            );
-            LeaderState::new(id, self.settings.timing, Voters::new(voters), origin, now)
-        });
-        lead.is_some()
+    /// Whether a term that begins `now` comes from a leadership transfer or from an election.
+    fn leadership_origin(&self, predecessor: Option<NodeId>, now: Boot) -> LeadershipOrigin {
+        let transferred_at = *self.transferred_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let withheld = self.settings.timing.withheld();
+        // After the withholding period, the previous leader's grants have expired even after a transfer.
+        match transferred_at {
+            Some(time) if now < time.plus(withheld) => LeadershipOrigin::Named,
+            _ => LeadershipOrigin::Elected { after: predecessor },
+        }
     }
 
     /// Sends a heartbeat to every voter, and records each acknowledgement with the send time.
@@ -260,7 +271,7 @@ impl Inner {
 
     /// Triggers an openraft heartbeat, which sends the commit index to all members.
     pub(super) fn trigger_raft_heartbeat(self: &Arc<Self>) {
-        if self.quiet.load(Ordering::Relaxed) {
+        if self.raft_heartbeats_paused.load(Ordering::Relaxed) {
             return;
         }
         let inner = Arc::clone(self);
@@ -306,7 +317,7 @@ impl Inner {
 
         // The leader waits to hear of a release, so the next request goes out at once.
         if has_released {
-            self.ask.notify_one();
+            self.renew_now.notify_one();
         } else {
             self.wake.notify_one();
         }
@@ -421,7 +432,7 @@ impl Inner {
 
         for node in nudge {
             if node == self.store.node() {
-                self.ask.notify_one();
+                self.renew_now.notify_one();
                 continue;
             }
             let Some(client) = self.links.peer(node) else { continue };

@@ -73,7 +73,7 @@ impl Inner {
             }
             Request::Ask(_) => return None,
             Request::Nudge => {
-                self.ask.notify_one();
+                self.renew_now.notify_one();
                 Response::Done
             }
             Request::Successor { tenure } => {
@@ -157,7 +157,8 @@ impl Inner {
 
         self.links.set_claim(claim);
         if claim.is_some() {
-            *self.named.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(now);
+            *self.transferred_at.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
+                Some(now);
         }
         if let Err(error) = self.raft.trigger().elect().await {
             tracing::warn!(%error, "failed to start a leader election");

@@ -54,7 +54,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
         }
 
         if inner.is_active_voter().await {
-            inner.refused.store(false, Ordering::Relaxed);
+            inner.join_refused.store(false, Ordering::Relaxed);
             inner.set_error(None);
             inner.reconcile().await;
             if last_merge_check.elapsed() >= MERGE_CHECK_INTERVAL {
@@ -123,14 +123,21 @@ impl Inner {
             self.bootstrap_unless_owned(probes).await;
         } else if has_waited {
             let reason = self.join_error(round.cluster, &round.problems);
-            if started.elapsed() >= STARTUP_GRACE {
-                self.set_error(Some(reason));
-            } else {
-                let is_new = self.publish_error(Some(reason.clone()));
-                if is_new {
-                    tracing::info!("{reason}");
-                }
-            }
+            self.report_join_error(reason, started);
+        }
+    }
+
+    /// Publishes why this host has not joined. During startup that is expected, and only logged as
+    /// information.
+    fn report_join_error(&self, reason: String, started: Instant) {
+        if started.elapsed() >= STARTUP_GRACE {
+            self.set_error(Some(reason));
+            return;
+        }
+
+        let is_new = self.publish_error(Some(reason.clone()));
+        if is_new {
+            tracing::info!("{reason}");
         }
     }
 
@@ -143,7 +150,7 @@ impl Inner {
             match self.links.call(client, Lane::Bulk, &request, RPC_TIMEOUT).await {
                 Ok(Response::Joined(JoinResponse::Welcome { cluster })) => {
                     round.reached += 1;
-                    self.refused.store(false, Ordering::Relaxed);
+                    self.join_refused.store(false, Ordering::Relaxed);
                     round.cluster = Some(cluster);
                     self.enter(cluster);
                 }
@@ -153,7 +160,7 @@ impl Inner {
                 }
                 Ok(Response::Joined(JoinResponse::Refused(why))) => {
                     round.reached += 1;
-                    self.refused.store(true, Ordering::Relaxed);
+                    self.join_refused.store(true, Ordering::Relaxed);
                     round.cluster = round.cluster.or(client.met().and_then(|hello| hello.cluster));
                     round.problems.push(format!("{name}: {why}"));
                 }
@@ -290,7 +297,7 @@ impl Inner {
     /// Adds a host as a learner, then promotes it to voter, replacing any older member with the same name.
     async fn admit(self: &Arc<Self>, node: NodeId, host: Host) -> Result<(), AdminError> {
         // Only one membership change runs at a time; the host will retry.
-        let Ok(_changing) = self.membership.try_lock() else { return Ok(()) };
+        let Ok(_changing) = self.membership_change.try_lock() else { return Ok(()) };
         if self.voters().contains(node) {
             return Ok(());
         }
@@ -353,7 +360,7 @@ impl Inner {
 
     /// Removes a host, voter or not.
     pub(super) async fn remove(&self, node: NodeId) -> Result<(), AdminError> {
-        let _changing = self.membership.lock().await;
+        let _changing = self.membership_change.lock().await;
         let mut rest = self.voters().all();
         let was_voter = rest.remove(&node);
         if was_voter {
@@ -401,7 +408,7 @@ impl Inner {
 
         // Two or more voter sets mean that an earlier leader left a membership change unfinished. Complete it.
         let voters = self.voters();
-        if let ([_, .., last], Ok(_changing)) = (voters.sets(), self.membership.try_lock()) {
+        if let ([_, .., last], Ok(_changing)) = (voters.sets(), self.membership_change.try_lock()) {
             let _ = self.change_voters(last.clone()).await;
         }
     }
@@ -423,7 +430,7 @@ impl Inner {
     pub(super) async fn leave(self: &Arc<Self>) {
         self.leaving.store(true, Ordering::Relaxed);
         self.holder().set_eligible(false);
-        self.ask.notify_one();
+        self.renew_now.notify_one();
 
         let is_alone = self.voters().all().len() < 2;
         if is_alone || timeout(HANDOVER_TIMEOUT, self.wait_until_released()).await.is_err() {
@@ -450,7 +457,7 @@ impl Inner {
     async fn transfer_leadership(&self) {
         // openraft followers also reject votes for a while after the last message. Pause its heartbeats until then;
         // grants continue.
-        self.quiet.store(true, Ordering::Relaxed);
+        self.raft_heartbeats_paused.store(true, Ordering::Relaxed);
         sleep(REPLICATION_TIMEOUT + Duration::from_millis(10)).await;
 
         let id = self.lead().as_mut().map(|tenure| {

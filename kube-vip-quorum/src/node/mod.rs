@@ -132,21 +132,21 @@ struct Inner {
     applied: watch::Receiver<Applied>,
     standing: watch::Sender<NodeStatus>,
     /// Serializes membership changes.
-    membership: tokio::sync::Mutex<()>,
+    membership_change: tokio::sync::Mutex<()>,
     /// Serializes the commands that change a member's record.
     host_records: tokio::sync::Mutex<()>,
     /// When this host last campaigned because of a leadership transfer.
-    named: Mutex<Option<Boot>>,
+    transferred_at: Mutex<Option<Boot>>,
     wake: Notify,
-    ask: Notify,
+    renew_now: Notify,
     /// Suppresses openraft heartbeats, so that its leader lease expires before a transfer.
-    quiet: AtomicBool,
+    raft_heartbeats_paused: AtomicBool,
     /// A graceful shutdown is in progress.
     leaving: AtomicBool,
     /// The leader rejected this host's join request, although the local log may still list it as a member.
-    refused: AtomicBool,
+    join_refused: AtomicBool,
     /// openraft has stopped, possibly without reporting an error.
-    ended: AtomicBool,
+    raft_stopped: AtomicBool,
     /// The event loop has stopped after a fatal error.
     failed: AtomicBool,
     /// Why this host has left its cluster, if it has.
@@ -194,15 +194,15 @@ impl Node {
             bootstrap: Mutex::new(settings.bootstrap),
             applied: store.machine().applied(),
             standing: watch::Sender::new(NodeStatus::default()),
-            membership: tokio::sync::Mutex::default(),
+            membership_change: tokio::sync::Mutex::default(),
             host_records: tokio::sync::Mutex::default(),
-            named: Mutex::default(),
+            transferred_at: Mutex::default(),
             wake: Notify::new(),
-            ask: Notify::new(),
-            quiet: AtomicBool::new(false),
+            renew_now: Notify::new(),
+            raft_heartbeats_paused: AtomicBool::new(false),
             leaving: AtomicBool::new(false),
-            refused: AtomicBool::new(false),
-            ended: AtomicBool::new(false),
+            join_refused: AtomicBool::new(false),
+            raft_stopped: AtomicBool::new(false),
             failed: AtomicBool::new(false),
             leave_reason: Mutex::default(),
             tasks: Mutex::default(),
@@ -251,7 +251,7 @@ impl Node {
     pub fn set_eligible(&self, fit: bool) {
         let leaving = self.inner.leaving.load(Ordering::Relaxed);
         self.inner.holder().set_eligible(fit && !leaving);
-        self.inner.ask.notify_one();
+        self.inner.renew_now.notify_one();
     }
 
     /// Marks this host as degraded, so that other hosts are preferred for VIPs.

@@ -90,7 +90,7 @@ impl Inner {
         let failed = self.failed.load(Ordering::Relaxed);
         let role = if leads {
             Role::Leader
-        } else if failed || self.refused.load(Ordering::Relaxed) {
+        } else if failed || self.join_refused.load(Ordering::Relaxed) {
             Role::Outside
         } else {
             membership_role(membership, node)

@@ -22,7 +22,7 @@ pub struct HealthAggregator {
 struct HostReports {
     life: u64,
     /// All changes up to this sequence number have been received.
-    number: u64,
+    received_until: u64,
     newest: u64,
     results: BTreeMap<String, CheckResult>,
 }
@@ -50,26 +50,26 @@ impl HealthAggregator {
         }
 
         // Reports may be reordered. Skip known changes, and ignore a report after a gap; the host resends it.
-        if report.after > host.number {
-            return host.number;
+        if report.after > host.received_until {
+            return host.received_until;
         }
 
-        let new_changes = report.changes.range((Excluded(host.number), Unbounded));
+        let new_changes = report.changes.range((Excluded(host.received_until), Unbounded));
         for (number, (backend, result)) in new_changes {
             match result {
                 Some(result) => host.results.insert(backend.clone(), *result),
                 None => host.results.remove(backend),
             };
-            host.number = *number;
+            host.received_until = *number;
             self.evaluated = None;
         }
 
         // Sequence numbers of removed backends are skipped for a leader that never knew them.
-        if host.number < report.until {
-            host.number = report.until;
+        if host.received_until < report.until {
+            host.received_until = report.until;
             self.evaluated = None;
         }
-        host.number
+        host.received_until
     }
 
     /// Computes the changes to `unready` from the reports of the `alive` hosts. The caller must propose them, and
@@ -91,9 +91,9 @@ impl HealthAggregator {
     /// The backends whose readiness differs from `unready`, by the majority of the `alive` hosts.
     fn changes(&self, alive: &BTreeSet<NodeId>, unready: &BTreeSet<String>) -> Verdicts {
         let known = alive.iter().filter_map(|node| self.hosts.get(node));
-        let up_to_date: Vec<_> = known.filter(|host| host.number == host.newest).collect();
+        let up_to_date: Vec<_> = known.filter(|host| host.received_until == host.newest).collect();
         // A host whose reports are incomplete counts as undecided about every backend.
-        let silent = alive.len() - up_to_date.len();
+        let incomplete_hosts = alive.len() - up_to_date.len();
 
         // Only backends that are unready or reported down can change state.
         let results = up_to_date.iter().flat_map(|host| &host.results);
@@ -102,7 +102,7 @@ impl HealthAggregator {
 
         let mut changes = Verdicts::new();
         for backend in doubtful {
-            let mut count = Count { unsure: silent, ..Count::default() };
+            let mut count = Count { unsure: incomplete_hosts, ..Count::default() };
             for result in up_to_date.iter().filter_map(|host| host.results.get(backend)) {
                 count.add(*result);
             }

@@ -18,7 +18,7 @@ pub struct HealthReporter {
     /// ID of the reporting session with `leader`.
     life: u64,
     leader: LeaderTerm,
-    heard: u64,
+    acknowledged: u64,
 }
 
 /// Increment between session IDs. Odd, so that IDs do not repeat, and large, to avoid those of other processes on
@@ -28,7 +28,13 @@ const SESSION_ID_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 impl HealthReporter {
     /// `life` is a random session ID that distinguishes this process from earlier ones.
     pub fn new(life: u64) -> Self {
-        Self { newest: 0, seen: BTreeMap::new(), life, leader: LeaderTerm::default(), heard: 0 }
+        Self {
+            newest: 0,
+            seen: BTreeMap::new(),
+            life,
+            leader: LeaderTerm::default(),
+            acknowledged: 0,
+        }
     }
 
     /// Replaces the local results. Returns true if any changed.
@@ -58,25 +64,27 @@ impl HealthReporter {
             self.start_session(leader);
         }
 
-        let after = self.heard;
-        let mut changes = BTreeMap::new();
+        let after = self.acknowledged;
+        let mut unacknowledged = BTreeMap::new();
         if after < self.newest {
-            let new = self.seen.iter().filter(|(_, (number, _))| *number > after);
-            changes.extend(new.map(|(backend, (number, result))| (*number, (backend, *result))));
+            for (backend, (number, result)) in &self.seen {
+                if *number > after {
+                    unacknowledged.insert(*number, (backend, *result));
+                }
+            }
         }
 
         // `until` also covers the sequence numbers of pruned entries, which need not be sent.
-        let first_omitted = changes.keys().nth(MAX_CHANGES).copied();
-        let until = first_omitted.map_or(self.newest, |number| number - 1);
-        let first = changes.into_iter().take(MAX_CHANGES);
-        let changes = first.map(|(number, (backend, result))| (number, (backend.clone(), result)));
-        HealthReport {
-            life: self.life,
-            after,
-            until,
-            newest: self.newest,
-            changes: changes.collect(),
+        let until = match unacknowledged.keys().nth(MAX_CHANGES) {
+            Some(first_omitted) => first_omitted - 1,
+            None => self.newest,
+        };
+
+        let mut changes = BTreeMap::new();
+        for (number, (backend, result)) in unacknowledged.into_iter().take(MAX_CHANGES) {
+            changes.insert(number, (backend.clone(), result));
         }
+        HealthReport { life: self.life, after, until, newest: self.newest, changes }
     }
 
     /// Handles the leader's acknowledgement of `report` up to sequence number `number`.
@@ -93,17 +101,17 @@ impl HealthReporter {
         }
 
         // Responses may be reordered.
-        self.heard = self.heard.max(number);
-        let heard = self.heard;
+        self.acknowledged = self.acknowledged.max(number);
+        let acknowledged = self.acknowledged;
         // A removal can be forgotten once the leader has acknowledged it.
-        self.seen.retain(|_, (change, result)| result.is_some() || *change > heard);
+        self.seen.retain(|_, (change, result)| result.is_some() || *change > acknowledged);
     }
 
     /// Starts a new session, so that the leader discards its state for this host and receives all results.
     fn start_session(&mut self, leader: LeaderTerm) {
         self.life = self.life.wrapping_add(SESSION_ID_STEP);
         self.leader = leader;
-        self.heard = 0;
+        self.acknowledged = 0;
         self.seen.retain(|_, (_, result)| result.is_some());
     }
 }

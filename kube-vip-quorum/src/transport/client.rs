@@ -235,18 +235,18 @@ impl Target {
         &self,
         address: SocketAddr,
     ) -> Result<(Reader, Writer, Hello), ConnectFailure> {
-        let mut turn = 0;
+        let mut secret_index = 0;
         loop {
             let stream = connection::connect(address).await.map_err(ConnectFailure::Connect)?;
             let own = (self.hello)();
             let result =
-                connection::initiate(stream, &self.protection, (self.node, turn), own).await;
+                connection::initiate(stream, &self.protection, self.node, secret_index, own).await;
 
-            turn += 1;
+            secret_index += 1;
             match result {
                 // During a rotation, the peer may know only the old secret.
                 Err(ConnectionError::Handshake(HandshakeError::Secret))
-                    if turn < self.protection.turns() => {}
+                    if secret_index < self.protection.handshake_attempts() => {}
                 result => return result.map_err(ConnectFailure::Handshake),
             }
         }

@@ -101,14 +101,15 @@ impl Writer {
     }
 }
 
-/// Runs the handshake as the initiator. `node` is the expected peer, and `turn` the index of the secret to try.
+/// Runs the handshake as the initiator. `node` is the expected peer, and `secret_index` the index of the secret to try.
 pub(super) async fn initiate(
     mut stream: TcpStream,
     protection: &Protection,
-    (node, turn): (Option<NodeId>, usize),
+    node: Option<NodeId>,
+    secret_index: usize,
     own: Hello,
 ) -> Result<(Reader, Writer, Hello), ConnectionError> {
-    let mut handshake = Handshake::new(protection, Side::Initiator { node, turn }, own)?;
+    let mut handshake = Handshake::new(protection, Side::Initiator { node, secret_index }, own)?;
     stream.write_all(&block(&handshake.write()?)).await?;
 
     let answer = match read_block(&mut stream, MAX_HELLO).await {

@@ -52,7 +52,7 @@ struct PermitEntry {
     address: IpAddr,
     known: bool,
     /// Dropping this sender revokes the permit.
-    _claim: oneshot::Sender<Infallible>,
+    _keep_alive: oneshot::Sender<Infallible>,
 }
 
 /// A handshake permit, released on drop.
@@ -60,7 +60,7 @@ struct PermitEntry {
 pub(super) struct Permit {
     limiter: Arc<HandshakeLimiter>,
     number: u64,
-    claim: oneshot::Receiver<Infallible>,
+    revoked: oneshot::Receiver<Infallible>,
 }
 
 impl HandshakeLimiter {
@@ -79,9 +79,9 @@ impl HandshakeLimiter {
 
         *count += 1;
         let number = *count;
-        let (held, claim) = oneshot::channel();
-        permits.push(PermitEntry { number, address, known, _claim: held });
-        Permit { limiter: Arc::clone(self), number, claim }
+        let (keep_alive, revoked) = oneshot::channel();
+        permits.push(PermitEntry { number, address, known, _keep_alive: keep_alive });
+        Permit { limiter: Arc::clone(self), number, revoked }
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
@@ -105,7 +105,7 @@ fn evict_oldest(
 impl Permit {
     /// Waits until this permit is evicted.
     pub(super) async fn lost(&mut self) {
-        let _ = (&mut self.claim).await;
+        let _ = (&mut self.revoked).await;
     }
 }
 
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     fn is_lost(permit: &mut Permit) -> bool {
-        permit.claim.try_recv() == Err(oneshot::error::TryRecvError::Closed)
+        permit.revoked.try_recv() == Err(oneshot::error::TryRecvError::Closed)
     }
 
     #[test]

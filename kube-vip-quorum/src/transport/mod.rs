@@ -49,7 +49,7 @@ impl Protection {
     }
 
     /// Number of handshake attempts: one per secret, since a peer may know only the older one.
-    fn turns(&self) -> usize {
+    fn handshake_attempts(&self) -> usize {
         self.keyring().map_or(1, |keyring| keyring.secrets().iter().count())
     }
 

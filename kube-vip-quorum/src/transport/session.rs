@@ -39,10 +39,10 @@ pub enum HandshakeError {
 /// This host's role in a handshake.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Side {
-    /// The connecting side. `node` is the expected peer, and `turn` the index of the secret to try.
+    /// The connecting side. `node` is the expected peer, and `secret_index` the index of the secret to try.
     Initiator {
         node: Option<NodeId>,
-        turn: usize,
+        secret_index: usize,
     },
     Responder,
 }
@@ -51,7 +51,7 @@ pub(super) enum Side {
 #[derive(Debug)]
 pub(super) struct Handshake {
     /// One Noise state per secret that the peer may use; empty in insecure mode.
-    noise: Vec<Candidate>,
+    candidates: Vec<Candidate>,
     /// Set if peers authenticate by public key.
     keys: Option<Keys>,
     own: Hello,
@@ -93,9 +93,9 @@ impl Candidate {
     /// An initiator tries one secret, and a responder all.
     fn for_secrets(secrets: &Secrets, side: Side) -> Vec<Self> {
         match side {
-            Side::Initiator { turn, .. } => {
+            Side::Initiator { secret_index, .. } => {
                 // A secret may have been removed since the last attempt.
-                let secret = secrets.iter().take(turn + 1).last();
+                let secret = secrets.iter().take(secret_index + 1).last();
                 Vec::from_iter(secret.map(|secret| Self::for_secret(secret, side)))
             }
             Side::Responder => {
@@ -134,12 +134,12 @@ impl Handshake {
         side: Side,
         own: Hello,
     ) -> Result<Self, HandshakeError> {
-        let (noise, keys) = match protection {
+        let (candidates, keys) = match protection {
             Protection::Insecure => (Vec::new(), None),
             Protection::Secret(keyring) => (Candidate::for_secrets(&keyring.secrets(), side), None),
             Protection::Keys(keys) => (vec![Candidate::for_keys(keys, side)?], Some(keys.clone())),
         };
-        Ok(Self { noise, keys, own })
+        Ok(Self { candidates, keys, own })
     }
 
     /// The error to report when decryption fails or the peer closes the connection.
@@ -151,7 +151,7 @@ impl Handshake {
     pub(super) fn write(&mut self) -> Result<Vec<u8>, HandshakeError> {
         let hello = self.own.encode();
         let refusal = self.refusal();
-        let Some(Candidate { state, .. }) = self.noise.first_mut() else { return Ok(hello) };
+        let Some(Candidate { state, .. }) = self.candidates.first_mut() else { return Ok(hello) };
 
         let mut message = vec![0; hello.len() + HANDSHAKE_OVERHEAD];
         let length = state.write_message(&hello, &mut message).map_err(|_| refusal)?;
@@ -162,22 +162,22 @@ impl Handshake {
     /// Reads the peer's handshake message, and keeps only the secret that decrypts it.
     pub(super) fn read(&mut self, message: &[u8]) -> Result<Hello, HandshakeError> {
         // In insecure mode, the message is the plain `Hello`.
-        if self.noise.is_empty() {
+        if self.candidates.is_empty() {
             return Ok(Hello::decode(message)?);
         }
 
         let mut hello = vec![0; message.len()];
-        let found = self.noise.iter_mut().enumerate().find_map(|(index, candidate)| {
+        let found = self.candidates.iter_mut().enumerate().find_map(|(index, candidate)| {
             let length = candidate.state.read_message(message, &mut hello).ok()?;
             Some((index, length))
         });
         let (index, length) = found.ok_or_else(|| self.refusal())?;
-        self.noise.swap(0, index);
-        self.noise.truncate(1);
+        self.candidates.swap(0, index);
+        self.candidates.truncate(1);
 
         let hello = Hello::decode(&hello[..length])?;
         // With public keys, the peer's key must be the trusted one for the identity that it claims.
-        match (&self.keys, self.noise[0].state.get_remote_static()) {
+        match (&self.keys, self.candidates[0].state.get_remote_static()) {
             (Some(keys), Some(key)) if keys.is_trusted(key, &hello) => Ok(hello),
             (Some(_), _) => Err(self.refusal()),
             (None, _) => Ok(hello),
@@ -188,7 +188,7 @@ impl Handshake {
     pub(super) fn finish(mut self, peer: Hello) -> Result<Session, HandshakeError> {
         self.own.meet(&peer)?;
         let refusal = self.refusal();
-        let Some(Candidate { state, secret }) = self.noise.pop() else {
+        let Some(Candidate { state, secret }) = self.candidates.pop() else {
             return Ok(Session { noise: None, peer, secret: None });
         };
         let noise = state.into_transport_mode().map_err(|_| refusal)?;

@@ -429,7 +429,7 @@ async fn a_large_message_outlasts_a_pause_of_its_receiver() {
     let (incoming, _) = listener.accept().await.unwrap();
 
     let (initiated, responded) = tokio::join!(
-        connection::initiate(outgoing, &protection, (Some(1), 0), hello(2)),
+        connection::initiate(outgoing, &protection, Some(1), 0, hello(2)),
         connection::respond(incoming, &protection, hello(1)),
     );
     let (_answers, mut writer, _) = initiated.unwrap();

@@ -90,6 +90,17 @@ impl Member {
     fn is_on(&self, links: &BTreeSet<u32>) -> bool {
         self.links.keys().any(|link| links.contains(link))
     }
+
+    /// Counts all of its links as heard at `now`.
+    fn refresh_links(&mut self, now: Duration) {
+        for heard in self.links.values_mut() {
+            *heard = Some(now);
+        }
+    }
+
+    fn forget_silent_links(&mut self, now: Duration, lifetime: Duration) {
+        self.links.retain(|_, heard| heard.is_none_or(|heard| now < heard + 2 * lifetime));
+    }
 }
 
 impl Members {
@@ -183,17 +194,16 @@ impl Members {
         member.was_down = false;
         // A host that sends messages while it seems down only filters the probes.
         member.ignores_probes |= member.liveness == Liveness::Down;
-        let ends_silence = member.heard.is_none() || is_delegate && !was_live;
+
+        let ends_silence = member.heard.is_none() || (is_delegate && !was_live);
         if ends_silence {
             // Silence on all paths says nothing against a link.
-            for heard in member.links.values_mut() {
-                *heard = Some(now);
-            }
+            member.refresh_links(now);
         }
         if let Some(link) = link {
             member.links.insert(link, Some(now));
         }
-        member.links.retain(|_, heard| heard.is_none_or(|heard| now < heard + 2 * lifetime));
+        member.forget_silent_links(now, lifetime);
 
         member.heard = member.heard.max(Some(now));
         member.has_api = has_api;
@@ -216,7 +226,9 @@ impl Members {
         }
         // A host that was down does not count as live merely because probing has stopped.
         member.was_down = liveness == Liveness::Unknown && (member.was_down || member.is_down());
-        member.ignores_probes &= liveness == Liveness::Down;
+        if liveness != Liveness::Down {
+            member.ignores_probes = false;
+        }
 
         let previous = std::mem::replace(&mut member.liveness, liveness);
         (previous != liveness).then_some(previous)
@@ -336,7 +348,8 @@ impl Members {
             return rivals.filter(|(name, _)| lease.score(name) > own_score).count();
         }
 
-        // Scores are uniform, so this is about the number of better ones.
+        // Scores are uniform, so the share of the range above this host's score estimates how many
+        // quiet agents rank higher.
         let scores_above = u128::from(u64::MAX - own_score);
         let better_quiet = (scores_above * (self.quiet.len() as u128 + 1)) >> u64::BITS;
         rivals.count() + better_quiet as usize

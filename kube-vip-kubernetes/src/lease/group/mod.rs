@@ -299,8 +299,9 @@ impl Group {
         self.early_claims.expire(now);
 
         let is_heartbeat = self.next_heartbeat <= now;
-        let is_due = self.has_news() && self.next_message <= now || self.next_search <= now;
-        if !is_heartbeat && !is_due {
+        let is_news_due = self.has_news() && self.next_message <= now;
+        let is_search_due = self.next_search <= now;
+        if !is_heartbeat && !is_news_due && !is_search_due {
             return None;
         }
 
@@ -360,28 +361,27 @@ impl Group {
     pub fn caught_up(&mut self, as_of: Duration) {
         self.next_catch_up = Duration::MAX;
         self.contests.retain(|lease| {
-            let listening_until =
-                self.seats.get_mut(lease).and_then(|seat| seat.contest.caught_up(as_of));
-            match listening_until {
-                Some(listening_until) => {
-                    self.next_catch_up = self.next_catch_up.min(listening_until);
-                }
-                None => {
-                    self.changed.insert(*lease);
-                }
+            if let Some(seat) = self.seats.get_mut(lease)
+                && let Some(listening_until) = seat.contest.caught_up(as_of)
+            {
+                self.next_catch_up = self.next_catch_up.min(listening_until);
+                return true;
             }
-            listening_until.is_some()
+
+            // The contest no longer listens, so its candidate can go on.
+            self.changed.insert(*lease);
+            false
         });
     }
 
     /// The Leases whose addresses the link is to be asked for now. Each result goes to [`Self::checked`].
     pub fn take_checks(&mut self, now: Duration) -> Vec<CheckRequest> {
-        let requested = std::mem::take(&mut self.requested_checks).into_iter();
-        let mut checks: Vec<_> = requested
-            .filter_map(|lease| {
-                Some(self.seats.get(&lease)?.request(lease, /* is_periodic */ false))
-            })
-            .collect();
+        let mut checks = Vec::new();
+        for lease in std::mem::take(&mut self.requested_checks) {
+            if let Some(seat) = self.seats.get(&lease) {
+                checks.push(seat.request(lease, /* is_periodic */ false));
+            }
+        }
 
         if self.next_kept_check <= now {
             self.next_kept_check = now + HEARTBEAT;
@@ -531,10 +531,10 @@ impl Group {
             return Rule::Strict(reason.to_owned());
         }
 
-        let used = self.seats.values().filter(|seat| seat.expires.is_none());
-        let links: BTreeSet<_> = used.map(|seat| &seat.links).collect();
-        let rules = links.into_iter().map(|links| self.members.rule(now, links));
-        rules.max().unwrap_or_else(|| self.members.rule(now, &BTreeSet::new()))
+        let seats_in_use = self.seats.values().filter(|seat| seat.expires.is_none());
+        let link_sets: BTreeSet<_> = seats_in_use.map(|seat| &seat.links).collect();
+        let weakest = link_sets.into_iter().map(|links| self.members.rule(now, links)).max();
+        weakest.unwrap_or_else(|| self.members.rule(now, &BTreeSet::new()))
     }
 
     /// Notes that the process runs. Returns the earliest time at which a message that is read now can have arrived,
@@ -545,11 +545,9 @@ impl Group {
             self.pause = last_active..now + BACKLOG_TIME;
         }
 
-        if self.pause.contains(&now) && !self.pause.start.is_zero() {
-            self.pause.start
-        } else {
-            now
-        }
+        // The time before the first activity is no pause.
+        let is_startup = self.pause.start.is_zero();
+        if self.pause.contains(&now) && !is_startup { self.pause.start } else { now }
     }
 
     fn has_api(&self) -> bool {

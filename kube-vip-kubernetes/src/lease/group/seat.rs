@@ -147,7 +147,7 @@ pub(crate) struct Seat {
     pub(crate) api_failed: Option<Duration>,
     /// How often the own claim is still to be sent.
     repeats: u8,
-    vetoes: bool,
+    must_send_veto: bool,
 }
 
 impl Seat {
@@ -268,8 +268,8 @@ impl Seat {
                 false
             }
             ClaimKind::Reserve => {
-                let last = self.reserves.insert(from.to_owned(), now);
-                last.is_none_or(|last| last + CLAIM_LIFETIME <= now)
+                let last_heard = self.reserves.insert(from.to_owned(), now);
+                last_heard.is_none_or(|heard| heard + CLAIM_LIFETIME <= now)
             }
             ClaimKind::Taking | ClaimKind::Held | ClaimKind::Kept => {
                 self.hear_active_claim(from, claim, members);
@@ -287,7 +287,7 @@ impl Seat {
         let holder = self.live_rival_other_than(now, from, members);
         let is_holder_up = holder.is_some_and(|holder| members.is_up(&holder.node));
         if members.is_delegate() && (is_holder_up || self.is_unprotected(now, from, members)) {
-            self.vetoes = true;
+            self.must_send_veto = true;
         }
 
         // Any reply shows the sender that it can hear the network.
@@ -309,9 +309,12 @@ impl Seat {
         let applies = rival.claim.epoch == epoch
             && rival.heard + SUSPICION_DELAY <= now
             && members.lacks_probes(&rival.node);
-        let is_news = applies && !rival.is_suspected;
-        rival.is_suspected |= applies;
-        is_news
+        if !applies || rival.is_suspected {
+            return false;
+        }
+
+        rival.is_suspected = true;
+        true
     }
 
     fn hear_active_claim(&mut self, from: &str, claim: Claim, members: &Members) {
@@ -340,10 +343,14 @@ impl Seat {
             let was_suspected = rival.is_suspected;
             rival.heard = now;
             rival.is_suspected = false;
-            return was_suspected || has_lapsed || self.own.is_some();
+
+            let competes_with_own_claim = self.own.is_some();
+            return was_suspected || has_lapsed || competes_with_own_claim;
         }
 
-        self.was_contested |= self.is_owner() && claim.kind != ClaimKind::Taking;
+        if self.is_owner() && claim.kind != ClaimKind::Taking {
+            self.was_contested = true;
+        }
         self.rival = Some(Rival::new(from, claim, now));
         true
     }
@@ -415,7 +422,7 @@ impl Seat {
     }
 
     pub(super) fn has_news(&self) -> bool {
-        self.repeats > 0 || self.vetoes
+        self.repeats > 0 || self.must_send_veto
     }
 
     /// What to say about this Lease in the next message.
@@ -423,7 +430,7 @@ impl Seat {
         self.repeats = self.repeats.saturating_sub(1);
         let ended = self.ended.filter(|(_, at)| self.announces_end && now < *at + CLAIM_LIFETIME);
         let veto = Claim { kind: ClaimKind::Veto, epoch: self.highest.unwrap_or_default() };
-        let veto = std::mem::take(&mut self.vetoes).then_some(veto);
+        let veto = std::mem::take(&mut self.must_send_veto).then_some(veto);
         [ended.map(|(claim, _)| claim), self.own, self.delay_claim(), veto].into_iter().flatten()
     }
 

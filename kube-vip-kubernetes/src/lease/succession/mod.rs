@@ -56,7 +56,7 @@ struct Step<'a> {
 
 impl Step<'_> {
     /// Whether `time` has come. If not, another step follows then.
-    fn has_reached(&mut self, time: Duration) -> bool {
+    fn reached_or_wake_at(&mut self, time: Duration) -> bool {
         self.wake_at(time);
         time <= self.now.boot
     }
@@ -157,7 +157,7 @@ impl Succession {
             }
 
             self.follow_record(&mut step, event);
-            self.hold(&mut step);
+            self.update_tenure(&mut step);
 
             let mut permission = Permission::None;
             if self.tenure.is_none() {
@@ -213,11 +213,14 @@ impl Succession {
 
     /// Ends the rival's claim if the record newly shows a release, in case its own message was lost.
     fn note_release(&self, step: &mut Step<'_>, previous_record: Option<&Record>) {
+        let Some(record) = self.record() else { return };
+        let is_new_release = previous_record != Some(record) && record.is_released_by_holder();
+        if !is_new_release {
+            return;
+        }
+
         // A `Kept` claim is exempt, because the record may have used the same epoch for another holder.
-        if let Some(record) = self.record()
-            && previous_record != Some(record)
-            && record.is_released_by_holder()
-            && let Some(rival) = &mut step.seat.rival
+        if let Some(rival) = &mut step.seat.rival
             && rival.claim.kind != ClaimKind::Kept
             && !is_newer(rival.claim.epoch, record.transitions)
         {

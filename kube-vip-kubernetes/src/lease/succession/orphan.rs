@@ -29,20 +29,15 @@ impl OrphanWatch {
     /// is the start of this host's tenure.
     pub(super) fn poll(&mut self, step: &mut Step<'_>, takeover: Duration) -> bool {
         let now = step.now.boot;
-        let orphan = step.seat.rival.as_ref().filter(|rival| {
-            rival.claim.kind.is_active()
-                && rival.heard < takeover
-                && !rival.is_down(step.members)
-                && !step.members.lacks_probes(&rival.node)
-        });
-        let expiry = orphan.map(|rival| rival.expiry(step.seat.duration));
-        if expiry.is_none_or(|expiry| step.has_reached(expiry)) {
+        let may_be_answering =
+            orphan_expiry(step, takeover).is_some_and(|expiry| !step.reached_or_wake_at(expiry));
+        if !may_be_answering {
             self.returned = None;
             return false;
         }
 
         let agent_deadline = *self.returned.get_or_insert(now) + AGENT_TIMEOUT;
-        if !step.has_reached(agent_deadline) {
+        if !step.reached_or_wake_at(agent_deadline) {
             return false;
         }
 
@@ -52,9 +47,19 @@ impl OrphanWatch {
             self.next_check = now + CHECK_INTERVAL;
         }
         step.wake_at(self.next_check);
-        step.seat.check.is_some_and(|check| {
-            check.started >= agent_deadline
-                && matches!(check.responder, Some(Responder::Agent | Responder::Node))
-        })
+
+        let Some(check) = step.seat.check else { return false };
+        check.started >= agent_deadline
+            && matches!(check.responder, Some(Responder::Agent | Responder::Node))
     }
+}
+
+/// When the previous owner's fence closes, if its host answers probes but its agent has been silent
+/// since the `takeover`.
+fn orphan_expiry(step: &Step<'_>, takeover: Duration) -> Option<Duration> {
+    let rival = step.seat.rival.as_ref()?;
+    let is_silent_owner = rival.claim.kind.is_active() && rival.heard < takeover;
+    let is_orphan =
+        is_silent_owner && !rival.is_down(step.members) && !step.members.lacks_probes(&rival.node);
+    is_orphan.then(|| rival.expiry(step.seat.duration))
 }

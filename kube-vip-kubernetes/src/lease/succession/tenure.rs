@@ -32,7 +32,7 @@ pub(super) struct Tenure {
     /// The fence's deadline; `None` while it does not answer.
     until: Option<Duration>,
     /// The end of the term that the record backs; `None` before the epoch is recorded.
-    confirmed: Option<Duration>,
+    confirmed_until: Option<Duration>,
     /// The record that a takeover replaces.
     predecessor: Option<Record>,
     /// Since when the Lease has been announced as kept.
@@ -42,7 +42,7 @@ pub(super) struct Tenure {
     /// Since when a weaker claim has been heard.
     contested_since: Option<Duration>,
     /// When a check found a node that answers without claiming.
-    challenged: Option<Duration>,
+    first_challenge: Option<Duration>,
     orphan: OrphanWatch,
     unwitnessed: Option<Unwitnessed>,
 }
@@ -57,14 +57,14 @@ impl Tenure {
     }
 
     pub(super) fn is_confirmed(&self) -> bool {
-        self.confirmed.is_some() && self.kept_since.is_none()
+        self.confirmed_until.is_some() && self.kept_since.is_none()
     }
 
     /// How this tenure is announced.
     fn claim(&self) -> Claim {
         let kind = if self.until.is_none() {
             ClaimKind::Taking
-        } else if self.kept_since.is_none() && self.until <= self.confirmed {
+        } else if self.kept_since.is_none() && self.until <= self.confirmed_until {
             ClaimKind::Held
         } else {
             ClaimKind::Kept
@@ -95,11 +95,11 @@ impl Tenure {
             .check
             .filter(|check| check.started >= since && check.responder == Some(Responder::Node));
         let Some(check) = challenge else {
-            self.challenged = None;
+            self.first_challenge = None;
             return false;
         };
 
-        let first_challenge = *self.challenged.get_or_insert(check.started);
+        let first_challenge = *self.first_challenge.get_or_insert(check.started);
         first_challenge + HEARTBEAT / 2 <= check.started
     }
 
@@ -125,10 +125,14 @@ impl Tenure {
         }
 
         // A silent contender may have opened its fence.
-        let is_dead = |node| members.is_down(node) && members.is_on(node, &seat.links);
-        let contenders = seat.contest.contenders().filter(|(node, _)| !is_dead(node));
-        let expiry = contenders.map(|(_, heard)| heard + HEARTBEAT + seat.duration).max();
-        expiry.is_none_or(|expiry| step.has_reached(expiry))
+        let mut last_expiry = None;
+        for (node, heard) in seat.contest.contenders() {
+            let is_dead = members.is_down(node) && members.is_on(node, &seat.links);
+            if !is_dead {
+                last_expiry = last_expiry.max(Some(heard + HEARTBEAT + seat.duration));
+            }
+        }
+        last_expiry.is_none_or(|expiry| step.reached_or_wake_at(expiry))
     }
 
     /// Stops answering in favour of a weaker owner. A recorded tenure resumes when that has stopped.
@@ -137,7 +141,7 @@ impl Tenure {
         self.kept_since = None;
         self.contested_since = None;
         self.is_checked = false;
-        if self.confirmed.is_some() { Ok(()) } else { Err(ClaimKind::Released) }
+        if self.confirmed_until.is_some() { Ok(()) } else { Err(ClaimKind::Released) }
     }
 
     fn withdraw(&mut self, step: &mut Step<'_>) {
@@ -174,14 +178,14 @@ impl Succession {
         }
 
         step.seat.contest.delay = TAKEOVER_DELAY;
-        self.hold(step);
+        self.update_tenure(step);
     }
 
     /// Handles a write that the API server has accepted: starts a tenure if there is none, and
     /// extends its term if this host already answers.
     pub(super) fn confirm(&mut self, step: &mut Step<'_>, term: Term) {
         let epoch = term.epoch as u32;
-        let is_checked = self.attempt.has_passed();
+        let is_checked = self.attempt.has_passed_check();
         let tenure = self.tenure.get_or_insert_with(|| {
             // Only agents without the API server can still compete, and they wait for claims to arrive,
             // so this host need not wait.
@@ -189,27 +193,26 @@ impl Succession {
             Tenure { is_checked, ..Tenure::new(epoch, step.now.boot, None) }
         });
 
-        if tenure.confirmed.is_none() && tenure.epoch != epoch {
+        if tenure.confirmed_until.is_none() && tenure.epoch != epoch {
             // A late renewal of an earlier tenure.
             return;
         }
 
         let is_changed = tenure.epoch != epoch || !tenure.is_confirmed();
         tenure.epoch = epoch;
-        tenure.confirmed = Some(term.until);
+        tenure.confirmed_until = Some(term.until);
         tenure.kept_since = None;
         tenure.outdated_since = None;
         step.seat.confirmed_until = term.until;
 
-        if let Some(current_until) = tenure.until {
-            if is_changed {
-                // Clearing `until` forces an offer even if the term is no later, so that the address
-                // registry learns of the new epoch or the confirmation.
-                tenure.until = None;
-                tenure.offer(step, term.until.max(current_until));
-            } else {
-                tenure.offer(step, term.until);
-            }
+        let Some(current_until) = tenure.until else { return };
+        if is_changed {
+            // Clearing `until` forces an offer even if the term is no later, so that the address
+            // registry learns of the new epoch or the confirmation.
+            tenure.until = None;
+            tenure.offer(step, term.until.max(current_until));
+        } else {
+            tenure.offer(step, term.until);
         }
     }
 
@@ -221,7 +224,7 @@ impl Succession {
     }
 
     pub(super) fn permission(&self, tenure: &Tenure) -> Permission {
-        match tenure.confirmed {
+        match tenure.confirmed_until {
             None if tenure.unwitnessed.is_some() => Permission::None,
             Some(_) if self.candidate.holds() => Permission::WhenFree(None),
             _ => Permission::Always(tenure.epoch),
@@ -230,7 +233,7 @@ impl Succession {
 
     /// Starts, extends or ends the tenure, if there is one, and notes for the log when this host
     /// yields or misses a renewal.
-    pub(super) fn hold(&mut self, step: &mut Step<'_>) {
+    pub(super) fn update_tenure(&mut self, step: &mut Step<'_>) {
         let Some(mut tenure) = self.tenure.take() else { return };
         let was_confirmed = tenure.is_confirmed();
         let ends_with = self.advance(step, &mut tenure).err();
@@ -272,7 +275,7 @@ impl Succession {
     /// Applies the clock, the record and the rival's claim to the tenure, and then starts or
     /// continues answering. An error ends the tenure, and says how to announce that.
     fn advance(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
-        if !self.candidate.fit || tenure.until.is_some_and(|until| step.has_reached(until)) {
+        if !self.candidate.fit || tenure.until.is_some_and(|until| step.reached_or_wake_at(until)) {
             return Err(ClaimKind::Released);
         }
         if self.is_displaced(step, tenure) {
@@ -281,23 +284,25 @@ impl Succession {
 
         let rival = step.live_rival();
         match &rival {
-            Some(rival) => self.resolve(step, tenure, rival)?,
+            Some(rival) => self.resolve_conflict(step, tenure, rival)?,
             None => tenure.contested_since = None,
         }
 
         let last_witness = self.last_witness(step);
         if let Some(unwitnessed) = &mut tenure.unwitnessed
-            && unwitnessed.has_ended(step, last_witness)
+            && unwitnessed.poll_end(step, last_witness)
         {
             tenure.unwitnessed = None;
         }
-        if tenure.orphan.poll(step, tenure.start) {
+
+        let previous_owner_still_answers = tenure.orphan.poll(step, tenure.start);
+        if previous_owner_still_answers {
             // That host cannot yield, so this one waits for its term to end.
             return tenure.concede(step);
         }
 
         if tenure.until.is_some() {
-            self.keep(step, tenure)
+            self.keep_if_overdue(step, tenure)
         } else {
             self.start_answering(step, tenure, rival.as_ref())
         }
@@ -311,16 +316,19 @@ impl Succession {
         tenure: &mut Tenure,
         rival: Option<&Rival>,
     ) -> Result<(), ClaimKind> {
-        if tenure.confirmed.is_some_and(|until| step.has_reached(until)) {
+        if tenure.confirmed_until.is_some_and(|until| step.reached_or_wake_at(until)) {
             return Err(ClaimKind::Released);
         }
-        let other_may_answer = rival.is_some_and(|rival| rival.claim.kind != ClaimKind::Taking)
-            || !tenure.is_checked && self.may_be_kept(step);
-        if other_may_answer || !step.has_reached(tenure.start) {
+
+        let rival_answers = rival.is_some_and(|rival| rival.claim.kind != ClaimKind::Taking);
+        let other_may_answer = rival_answers || (!tenure.is_checked && self.may_be_kept(step));
+        if other_may_answer || !step.reached_or_wake_at(tenure.start) {
             return Ok(());
         }
 
-        if tenure.confirmed.is_none() && step.has_reached(tenure.start + TAKEOVER_TIMEOUT) {
+        if tenure.confirmed_until.is_none()
+            && step.reached_or_wake_at(tenure.start + TAKEOVER_TIMEOUT)
+        {
             return Err(ClaimKind::Released);
         }
         if !Tenure::is_unopposed(step) {
@@ -331,14 +339,14 @@ impl Succession {
         tenure.offer(step, until);
         step.wake_at(until);
 
-        self.keep(step, tenure)
+        self.keep_if_overdue(step, tenure)
     }
 
     /// Returns the end of the tenure's first term, which either the record or a majority must back.
     /// `None` means that neither does yet.
     fn begin_first_term(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Option<Duration> {
         let now = step.now.boot;
-        match tenure.confirmed {
+        match tenure.confirmed_until {
             Some(until) => Some(until),
             None if tenure.is_acknowledged(step) => {
                 tenure.kept_since = Some(now);
@@ -362,7 +370,7 @@ impl Succession {
         }
 
         let expiry = rival.expiry(self.candidate.timing.lease);
-        !step.has_reached(expiry)
+        !step.reached_or_wake_at(expiry)
     }
 
     /// Whether the record names another holder, other than one that this tenure has replaced.
@@ -387,19 +395,23 @@ impl Succession {
             return false;
         }
 
+        // Only a takeover that is not recorded yet can expect to find another holder.
+        if tenure.confirmed_until.is_some() {
+            return true;
+        }
+
         // A non-member hears no claims and answers again once it has renewed, so it counts as
         // replaced only while its record is unchanged.
         let is_predecessor = tenure.predecessor.as_ref().is_some_and(|predecessor| {
             let is_same_tenure = predecessor.holder == holder && predecessor.transitions == epoch;
-            predecessor == record || is_same_tenure && is_member
+            predecessor == record || (is_member && is_same_tenure)
         });
         let is_weaker = is_member && wins((tenure.epoch, &candidate.name), (epoch, holder));
-        let is_replaced = is_predecessor || is_weaker;
-        tenure.confirmed.is_some() || !is_replaced
+        !is_predecessor && !is_weaker
     }
 
     /// Resolves a conflict with another agent's claim. An error means that this host has lost.
-    fn resolve(
+    fn resolve_conflict(
         &self,
         step: &mut Step<'_>,
         tenure: &mut Tenure,
@@ -412,7 +424,7 @@ impl Succession {
 
         let loses = match (self_answers, rival_answers) {
             // The suspected holder is alive, or another successor was faster. A weaker one yields to the record.
-            (false, true) => tenure.confirmed.is_none() || is_rival_stronger,
+            (false, true) => tenure.confirmed_until.is_none() || is_rival_stronger,
             (true, false) => is_newer(rival.claim.epoch, tenure.claimed_epoch()),
             (false, false) | (true, true) => is_rival_stronger,
         };
@@ -434,15 +446,15 @@ impl Succession {
 
     /// Extends the term without the API server, once a renewal is overdue. An error ends the
     /// tenure, because another host answers or is better placed to.
-    fn keep(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
+    fn keep_if_overdue(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
         let now = step.now.boot;
         let term = self.full_term();
         let retry = self.candidate.timing.retry;
 
-        if let Some(until) = tenure.confirmed {
+        if let Some(until) = tenure.confirmed_until {
             let renewed = until.saturating_sub(term);
             let overdue = renewed + (2 * retry).min(term / 2);
-            if !step.has_reached(overdue) {
+            if !step.reached_or_wake_at(overdue) {
                 return Ok(());
             }
         }
@@ -455,13 +467,16 @@ impl Succession {
 
         self.release_if_outdated(step, tenure)?;
 
-        // Only agents that were heard after the announcement can be expected to know of it.
         let interval = retry.min(term / 5);
+        // Only agents that were heard after the announcement can be expected to know of it.
         if let Some(keep_from) = step.members.keep_from(now, &step.seat.links)
             && keep_from >= kept_since
-            && tenure.until <= Some(keep_from + term - interval / 2)
         {
-            tenure.offer(step, keep_from + term);
+            let new_until = keep_from + term;
+            let is_worth_extending = tenure.until <= Some(new_until - interval / 2);
+            if is_worth_extending {
+                tenure.offer(step, new_until);
+            }
         }
         step.wake_at(now + interval);
 
@@ -476,13 +491,18 @@ impl Succession {
 
         // This host's view is outdated while only other agents reach the API server.
         let is_outdated = !step.seat.has_api && step.members.has_api(now, None);
-        tenure.outdated_since = is_outdated.then(|| tenure.outdated_since.unwrap_or(now));
+        if !is_outdated {
+            tenure.outdated_since = None;
+            return Ok(());
+        }
+
         // An agent with the API server has not taken the Lease in time, so its Service may be gone.
-        let is_unwanted = tenure.outdated_since.is_some_and(|since| since + term * 3 / 2 <= now);
+        let outdated_since = *tenure.outdated_since.get_or_insert(now);
+        let is_unwanted = outdated_since + term * 3 / 2 <= now;
         // This host's own API server is down, and another one has returned.
-        let is_worse =
-            is_outdated && self.candidate.waits && step.seat.has_better_owner(now, step.members);
-        if is_unwanted || is_worse {
+        let has_better_owner =
+            self.candidate.waits && step.seat.has_better_owner(now, step.members);
+        if is_unwanted || has_better_owner {
             return Err(ClaimKind::Released);
         }
         Ok(())

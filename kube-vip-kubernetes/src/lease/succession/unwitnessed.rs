@@ -21,14 +21,10 @@ impl Unwitnessed {
     }
 
     /// Whether the network has been back for so long that a live predecessor would have been heard.
-    pub(super) fn has_ended(
-        &mut self,
-        step: &mut Step<'_>,
-        last_witness: Option<Duration>,
-    ) -> bool {
+    pub(super) fn poll_end(&mut self, step: &mut Step<'_>, last_witness: Option<Duration>) -> bool {
         if self.first_witness.is_none() && last_witness >= Some(self.since) {
             self.first_witness = Some(step.now.boot);
         }
-        self.first_witness.is_some_and(|time| step.has_reached(time + HEARTBEAT))
+        self.first_witness.is_some_and(|time| step.reached_or_wake_at(time + HEARTBEAT))
     }
 }

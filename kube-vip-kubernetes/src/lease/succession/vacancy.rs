@@ -43,13 +43,13 @@ pub(super) struct Attempt {
 enum Outage {
     #[default]
     None,
-    Lasts,
+    Ongoing,
     /// The holder has been given its failover delay again. That happens once, since a link may be heard only at times.
-    IsOver,
+    Over,
 }
 
 impl Attempt {
-    pub(super) fn has_passed(&self) -> bool {
+    pub(super) fn has_passed_check(&self) -> bool {
         matches!(self.phase, Phase::Acquiring(_))
     }
 
@@ -59,7 +59,7 @@ impl Attempt {
         self.has_heard = false;
         self.was_deaf = false;
 
-        if self.outage == Outage::IsOver {
+        if self.outage == Outage::Over {
             self.not_before = Duration::ZERO;
         }
         self.outage = Outage::None;
@@ -88,20 +88,18 @@ impl Succession {
         let rank = step.members.rank(step.now.boot, self.lease, holder);
         self.update_role(step, rank, rival.is_some());
 
-        let min_epoch = if self.resumes(step) { None } else { step.seat.highest.map(next_epoch) };
+        let min_epoch =
+            if self.resumes_own_epoch(step) { None } else { step.seat.highest.map(next_epoch) };
         self.note_silence(step, rival.as_ref());
 
         let live_rival = step.live_rival();
-        let is_record_free = self.candidate.free_at().is_some_and(|time| step.has_reached(time));
+        let is_record_free =
+            self.candidate.free_at().is_some_and(|time| step.reached_or_wake_at(time));
         // If the record alone proves the Lease free, the candidate may write without a link check.
         let record_suffices =
             live_rival.is_none() && step.seat.has_api && self.needs_no_check(step);
-        let failover_delay = rival.as_ref().map_or(Duration::ZERO, Rival::failover_delay);
-        let is_vacant = self.candidate.fit
-            && live_rival.is_none()
-            && !record_suffices
-            && !self.is_silent_for_less_than(step, failover_delay)
-            && (is_record_free && step.seat.has_api || self.is_vacant(step, rival.as_ref()));
+        let may_attempt = self.candidate.fit && live_rival.is_none() && !record_suffices;
+        let is_vacant = may_attempt && self.looks_vacant(step, rival.as_ref(), is_record_free);
 
         if is_vacant {
             self.attempt.phase = self.next_phase(step, rank, is_record_free);
@@ -117,9 +115,26 @@ impl Succession {
         }
 
         let may_write = record_suffices
-            || self.attempt.has_passed()
-            || live_rival.is_some_and(|holder| self.deposes(step, &holder));
+            || self.attempt.has_passed_check()
+            || live_rival.is_some_and(|holder| self.may_depose(step, &holder));
         if may_write { Permission::WhenFree(min_epoch) } else { Permission::None }
+    }
+
+    /// Whether the record or the group's evidence shows a vacancy, once the holder's failover delay
+    /// has passed.
+    fn looks_vacant(
+        &self,
+        step: &mut Step<'_>,
+        rival: Option<&Rival>,
+        is_record_free: bool,
+    ) -> bool {
+        let failover_delay = rival.map_or(Duration::ZERO, Rival::failover_delay);
+        if self.is_silent_for_less_than(step, failover_delay) {
+            return false;
+        }
+
+        let can_acquire_record = is_record_free && step.seat.has_api;
+        can_acquire_record || self.is_vacant_by_claims(step, rival)
     }
 
     /// Sets what follows from this host's `rank` among the successors.
@@ -163,20 +178,25 @@ impl Succession {
         is_vacant: bool,
     ) -> Option<Claim> {
         let rival = rival?;
-        let is_waiting = matches!(self.attempt.phase, Phase::Waiting(_));
-        let leaves_to_others = !is_vacant || self.candidate.defers() && is_waiting;
+        let is_deferring =
+            self.candidate.defers() && matches!(self.attempt.phase, Phase::Waiting(_));
+        if is_vacant && !is_deferring {
+            // This host is about to take the Lease itself.
+            return None;
+        }
 
-        let is_suspected = leaves_to_others
-            && rank < SUCCESSORS
-            && step.members.has_quiet_agents()
-            && rival.claim.kind.is_active()
-            && step.members.is_down(&rival.node);
-        is_suspected.then_some(Claim { kind: ClaimKind::Suspicion, ..rival.claim })
+        let informs_quiet_agents = rank < SUCCESSORS && step.members.has_quiet_agents();
+        if !informs_quiet_agents {
+            return None;
+        }
+
+        let has_holder_failed = rival.claim.kind.is_active() && step.members.is_down(&rival.node);
+        has_holder_failed.then_some(Claim { kind: ClaimKind::Suspicion, ..rival.claim })
     }
 
     /// Whether the record names this host with the newest epoch, and no rival has claimed that
     /// epoch too.
-    fn resumes(&self, step: &Step<'_>) -> bool {
+    fn resumes_own_epoch(&self, step: &Step<'_>) -> bool {
         let is_newest = self.record().map(|record| record.transitions) == self.newest_epoch(step);
         let has_rival_same_epoch =
             step.seat.rival.as_ref().map(|rival| rival.claim.epoch) == step.seat.highest;
@@ -198,43 +218,55 @@ impl Succession {
         // After an earlier release, an agent may have taken the Lease unrecorded, and been killed with its fence open.
         let has_seen_owner = step.seat.rival.is_some() || step.seat.ended.is_some();
         let wait = if has_seen_owner { LISTENING_TIME } else { self.candidate.timing.lease };
-        let is_released = observed.record.holder.is_empty() && step.has_reached(first_read + wait);
+        let is_released =
+            observed.record.holder.is_empty() && step.reached_or_wake_at(first_read + wait);
 
-        step.members.is_empty() || !may_be_kept && (has_never_existed || is_released)
+        let is_only_agent = step.members.is_empty();
+        let has_no_holder = has_never_existed || is_released;
+        is_only_agent || (has_no_holder && !may_be_kept)
     }
 
     /// Whether the holder alone has lost the API server, so that it serves outdated endpoints or a dead server.
-    fn deposes(&self, step: &mut Step<'_>, holder: &Rival) -> bool {
+    fn may_depose(&self, step: &mut Step<'_>, holder: &Rival) -> bool {
         let lease = self.candidate.timing.lease;
         holder.claim.kind == ClaimKind::Kept
-            && self.api_since.is_some_and(|since| step.has_reached(since + lease))
-            && step.has_reached(holder.since + lease / 2)
+            && self.api_since.is_some_and(|since| step.reached_or_wake_at(since + lease))
+            && step.reached_or_wake_at(holder.since + lease / 2)
     }
 
     /// Whether the group's evidence suggests that no host answers.
-    fn is_vacant(&self, step: &mut Step<'_>, rival: Option<&Rival>) -> bool {
+    fn is_vacant_by_claims(&self, step: &mut Step<'_>, rival: Option<&Rival>) -> bool {
         let now = step.now.boot;
-        let members = step.members;
         let Some(time) = self.vacant_at(step, rival) else { return false };
-        if !step.has_reached(time) {
+        if !step.reached_or_wake_at(time) {
             return false;
         }
 
-        // An agent with the API server knows better which Services still exist, but the last owner has their connections.
-        let is_returning_owner = self.was_interrupted
-            && !self.candidate.waits
-            && self.candidate.holds()
-            && rival.is_none();
-        let releasing_node =
-            rival.filter(|rival| !rival.claim.kind.is_active()).map(|rival| rival.node.as_str());
-        let defers =
-            !is_returning_owner && !step.seat.has_api && members.has_api(now, releasing_node);
-        if defers || matches!(members.rule(now, &step.seat.links), Rule::Strict(_)) {
+        if self.defers_to_agent_with_api(step, rival)
+            || matches!(step.members.rule(now, &step.seat.links), Rule::Strict(_))
+        {
             // Either can end through silence, which raises no event.
             step.wake_at(now + HEARTBEAT);
             return false;
         }
         true
+    }
+
+    /// Whether this host leaves the Lease to an agent that reaches the API server, and so knows
+    /// better which Services still exist.
+    fn defers_to_agent_with_api(&self, step: &Step<'_>, rival: Option<&Rival>) -> bool {
+        // The last owner does not defer, because it has the Services' connections.
+        let is_returning_owner = self.was_interrupted
+            && !self.candidate.waits
+            && self.candidate.holds()
+            && rival.is_none();
+        if is_returning_owner || step.seat.has_api {
+            return false;
+        }
+
+        let releasing_node =
+            rival.filter(|rival| !rival.claim.kind.is_active()).map(|rival| rival.node.as_str());
+        step.members.has_api(step.now.boot, releasing_node)
     }
 
     /// When the Lease counts as vacant, judging by the more recent of the rival's claim and the end
@@ -291,14 +323,14 @@ impl Succession {
         }
 
         // This process has never read the record, so only the state of an earlier process is left.
-        let (restored, was_owner) = seat.restored?;
+        let (restored_at, was_owner) = seat.restored?;
         if was_owner {
-            Some(restored)
+            Some(restored_at)
         } else if seat.links.is_empty() && !step.members.is_empty() {
             // No link check can find the owner of routed addresses, so a whole term must pass.
-            Some(restored + HEARTBEAT + self.candidate.timing.lease)
+            Some(restored_at + HEARTBEAT + self.candidate.timing.lease)
         } else {
-            Some(restored + LISTENING_TIME)
+            Some(restored_at + LISTENING_TIME)
         }
     }
 
@@ -313,7 +345,7 @@ impl Succession {
                 self.next_phase(step, rank, is_free)
             }
             Phase::Waiting(since) => {
-                if !step.has_reached(since + self.delay(step, rank, since)) {
+                if !step.reached_or_wake_at(since + self.time_until_turn(step, rank, since)) {
                     return Phase::Waiting(since);
                 }
                 step.seat.wants_check = true;
@@ -322,7 +354,7 @@ impl Succession {
             }
             Phase::Checking(since) => self.continue_check(step, since, can_acquire_record),
             Phase::Deaf(since) => self.continue_listening(step, since),
-            Phase::Acquiring(until) if can_acquire_record && !step.has_reached(until) => {
+            Phase::Acquiring(until) if can_acquire_record && !step.reached_or_wake_at(until) => {
                 Phase::Acquiring(until)
             }
             Phase::Acquiring(_) => self.retry(step, Duration::ZERO),
@@ -339,10 +371,11 @@ impl Succession {
         can_acquire_record: bool,
     ) -> Phase {
         let now = step.now.boot;
-        if step.seat.vetoed >= Some(since) {
+        let is_vetoed = step.seat.vetoed.is_some_and(|at| at >= since);
+        if is_vetoed {
             return self.retry(step, RETRY_AFTER_VETO);
         }
-        if step.has_reached(since + CHECK_TIMEOUT) {
+        if step.reached_or_wake_at(since + CHECK_TIMEOUT) {
             return self.retry(step, Duration::ZERO);
         }
         let Some(check) = step.seat.check.filter(|check| check.started >= since) else {
@@ -366,8 +399,9 @@ impl Succession {
     /// `since`.
     fn take_if_receiving(&mut self, step: &mut Step<'_>, since: Duration) -> Phase {
         // An unanswered check proves nothing if this host itself receives nothing.
-        let has_heard = std::mem::take(&mut self.attempt.has_heard);
-        let can_receive = has_heard || !self.attempt.was_deaf && self.hears_network(step, since);
+        let has_heard_before_check = std::mem::take(&mut self.attempt.has_heard);
+        let can_receive =
+            has_heard_before_check || (!self.attempt.was_deaf && self.hears_network(step, since));
         if !can_receive {
             if self.needs_witness(step) {
                 self.candidate.ask_now(step.now);
@@ -386,32 +420,33 @@ impl Succession {
         self.attempt.has_heard = self.hears_network(step, since);
         self.attempt.was_deaf = !self.attempt.has_heard;
 
-        if let Some(delay) = self.delay_after_outage(step, since) {
+        if let Some(delay) = self.track_outage(step, since) {
             self.attempt.has_heard = false;
             return self.retry(step, delay);
         }
 
-        if self.attempt.has_heard || step.has_reached(since + RETRY_AFTER_CHECK) {
+        if self.attempt.has_heard || step.reached_or_wake_at(since + RETRY_AFTER_CHECK) {
             self.retry(step, Duration::ZERO)
         } else {
             Phase::Deaf(since)
         }
     }
 
-    /// The holder's failover delay, if this host has just begun to hear again. The last check began at `since`.
-    fn delay_after_outage(&mut self, step: &mut Step<'_>, since: Duration) -> Option<Duration> {
+    /// Notes the start and the end of an [`Outage`]. At its end, returns the holder's failover delay,
+    /// which applies again. The last check began at `since`.
+    fn track_outage(&mut self, step: &mut Step<'_>, since: Duration) -> Option<Duration> {
         let delay = step.seat.rival.as_ref()?.failover_delay();
         if delay.is_zero() || self.attempt.silent_since.is_none() {
             return None;
         }
 
         match self.attempt.outage {
-            Outage::None if !self.attempt.has_heard && step.has_reached(since + BEAT) => {
-                self.attempt.outage = Outage::Lasts;
+            Outage::None if !self.attempt.has_heard && step.reached_or_wake_at(since + BEAT) => {
+                self.attempt.outage = Outage::Ongoing;
                 None
             }
-            Outage::Lasts if self.attempt.has_heard => {
-                self.attempt.outage = Outage::IsOver;
+            Outage::Ongoing if self.attempt.has_heard => {
+                self.attempt.outage = Outage::Over;
                 Some(delay)
             }
             _ => None,
@@ -447,11 +482,11 @@ impl Succession {
     }
 
     fn is_silent_for_less_than(&self, step: &mut Step<'_>, delay: Duration) -> bool {
-        self.attempt.silent_since.is_some_and(|since| !step.has_reached(since + delay))
+        self.attempt.silent_since.is_some_and(|since| !step.reached_or_wake_at(since + delay))
     }
 
     /// How long this host leaves a Lease to others that has looked vacant `since`.
-    fn delay(&self, step: &Step<'_>, rank: usize, since: Duration) -> Duration {
+    fn time_until_turn(&self, step: &Step<'_>, rank: usize, since: Duration) -> Duration {
         // The last owner goes first, so that a restart moves nothing.
         if self.candidate.holds() || step.seat.was_owner() {
             return Duration::ZERO;
@@ -464,8 +499,8 @@ impl Succession {
             turns += turn(last_rank) + 1;
         }
 
-        let yields_to_intent =
-            rank >= SUCCESSORS && step.seat.intended.is_some_and(|at| since < at + GRACE);
+        let has_recent_intent = step.seat.intended.is_some_and(|at| since < at + GRACE);
+        let yields_to_intent = rank >= SUCCESSORS && has_recent_intent;
         let grace = if yields_to_intent { GRACE } else { Duration::ZERO };
         TURN * turns + grace
     }
@@ -484,24 +519,30 @@ impl Succession {
         let links = &step.seat.links;
         let is_answered = check.responder.is_some();
 
-        match self.rival(step).filter(|rival| rival.claim.kind.is_active()) {
+        if let Some(rival) = self.rival(step)
+            && rival.claim.kind.is_active()
+        {
             // A `Held` term ends with the record.
-            Some(rival) if rival.claim.kind == ClaimKind::Held => None,
-            Some(rival) => {
-                let may_answer = is_answered
-                    || rival.has_lost_agent(step.members)
-                    || !step.members.is_on(&rival.node, links);
-                may_answer.then(|| rival.expiry(lease))
+            if rival.claim.kind == ClaimKind::Held {
+                return None;
             }
-            None if is_answered => Some(self.first_read.max(step.seat.vetoed)? + lease),
-            None => {
-                // Routed addresses have no link to ask, so this host listens for a successor's claim. A
-                // record that is still fresh can have no successor yet.
-                let age = step.now.wall.saturating_sub(self.record()?.renewed).unsigned_abs();
-                let is_old = Duration::from_micros(age) >= lease;
-                (links.is_empty() && is_old).then_some(self.first_read? + LISTENING_TIME)
-            }
+            let may_answer = is_answered
+                || rival.has_lost_agent(step.members)
+                || !step.members.is_on(&rival.node, links);
+            return may_answer.then(|| rival.expiry(lease));
         }
+
+        if is_answered {
+            let first_read_or_last_veto = self.first_read.max(step.seat.vetoed)?;
+            return Some(first_read_or_last_veto + lease);
+        }
+
+        // Routed addresses have no link to ask, so this host listens for a successor's claim. A
+        // record that is still fresh can have no successor yet.
+        let age_micros = step.now.wall.saturating_sub(self.record()?.renewed).unsigned_abs();
+        let is_old = Duration::from_micros(age_micros) >= lease;
+        let is_routed = links.is_empty();
+        (is_routed && is_old).then_some(self.first_read? + LISTENING_TIME)
     }
 }
 

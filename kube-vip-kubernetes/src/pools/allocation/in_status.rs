@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::named::{candidates, permit};
+use super::named::{candidates, check_permitted};
 use super::{AddressFields, Addresses, Allocation, Family, Name, Problem, Service, has_family};
 use crate::pools::policy::{NamedPool, Policy};
 
@@ -179,7 +179,7 @@ impl Addresses<'_> {
             )));
         }
 
-        permit(self.policy, (pool_name, pool), namespace, service)
+        check_permitted(self.policy, (pool_name, pool), namespace, service)
     }
 }
 

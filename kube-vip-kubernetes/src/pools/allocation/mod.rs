@@ -97,7 +97,9 @@ impl<'a> Backlog<'a> {
             let with_new_request =
                 if is_managed { service.assignment.with_changed_request() } else { None };
             let assignment = with_new_request.as_ref().unwrap_or(&service.assignment);
-            if is_managed && assignment.addresses.is_none() && assignment.request().is_none() {
+
+            let specifies_none = assignment.addresses.is_none() && assignment.request().is_none();
+            if is_managed && specifies_none {
                 backlog.waiting.push((name, service));
                 continue;
             }
@@ -125,7 +127,7 @@ impl<'a> Backlog<'a> {
         let Self { mut waiting, allocated } = self;
         for (name, service, assignment) in allocated {
             if let Some(result) =
-                addresses.complete(&name.namespace, service, &assignment).transpose()
+                addresses.update_allocated(&name.namespace, service, &assignment).transpose()
             {
                 allocation.insert(name, result);
             }
@@ -241,7 +243,8 @@ impl<'a> Addresses<'a> {
         self.take_all(&specified, service, shares);
 
         // Leased addresses, and those of other load balancers, are only in the status.
-        if !is_ours || specified.is_empty() || specified.iter().any(IpAddr::is_unspecified) {
+        let uses_dhcp = specified.iter().any(IpAddr::is_unspecified);
+        if !is_ours || specified.is_empty() || uses_dhcp {
             self.take_all(&service.ingress_ips, service, shares);
         }
     }
@@ -275,9 +278,9 @@ impl<'a> Addresses<'a> {
     /// Whether another load balancer has given the Service an address that no pool has. Its clients know that address.
     fn is_inherited(&self, namespace: &str, service: &Service) -> bool {
         let addresses = &service.ingress_ips;
-        let is_usable = addresses.iter().all(|address| !self.reserved.contains(address));
+        let has_reserved = addresses.iter().any(|address| self.reserved.contains(address));
         let has_asked_for_pool = service.pool.is_some() && !service.is_from_metallb;
-        if service.assignment.is_labelled() || has_asked_for_pool || !is_usable {
+        if service.assignment.is_labelled() || has_asked_for_pool || has_reserved {
             return false;
         }
 
@@ -288,7 +291,8 @@ impl<'a> Addresses<'a> {
         })
     }
 
-    /// Only addresses from the cloud provider's keys go into the spec, where MetalLB would take them for a request.
+    /// Returns `fields` with the allocated `addresses`. Only addresses from the cloud provider's keys
+    /// go into the spec, where MetalLB would take them for a request.
     fn updated_fields(
         &self,
         service: &Service,
@@ -308,7 +312,7 @@ impl<'a> Addresses<'a> {
 
     /// Follows a Service to another pool or IP family, or reports an address that has left its
     /// pool. Returns the Service's new fields; `None` if they stay.
-    fn complete(
+    fn update_allocated(
         &mut self,
         namespace: &str,
         service: &Service,
@@ -329,7 +333,9 @@ impl<'a> Addresses<'a> {
         }
 
         let missing_families = missing_families(service, &current);
-        if !missing_families.is_empty() && !current.is_empty() && assignment.requested.is_none() {
+        let lacks_a_family = !current.is_empty() && !missing_families.is_empty();
+        let has_metallb_request = assignment.requested.is_some();
+        if lacks_a_family && !has_metallb_request {
             let pool = current_pool.map(str::to_owned);
             let service = Service { families: missing_families, pool, ..service.clone() };
             return self.add_families(namespace, &service, assignment, current);
@@ -403,7 +409,9 @@ impl<'a> Addresses<'a> {
         }
 
         let mut pools = named::candidates(self.policy, namespace, service)?;
-        if service.pool.is_some() || matches!(self.pools.of(namespace), Err(Problem::Missing(_))) {
+        let has_only_named_pools =
+            service.pool.is_some() || matches!(self.pools.of(namespace), Err(Problem::Missing(_)));
+        if has_only_named_pools {
             return self.allocate_from_named_pools(&pools, service);
         }
 
@@ -427,8 +435,9 @@ impl<'a> Addresses<'a> {
         let mut given = Vec::new();
         let mut first_problem = None;
         for &family in &service.families {
-            let found =
-                pool.dhcp(family).or_else(|| self.find((key, pool), family, service, shares));
+            let found = pool
+                .dhcp(family)
+                .or_else(|| self.find_in_namespace_pool((key, pool), family, service, shares));
             if let Some(address) = found {
                 given.push(address);
             } else if first_problem.is_none() {
@@ -449,7 +458,7 @@ impl<'a> Addresses<'a> {
 
     /// Finds an address of `family` in the pool, without taking it. Prefers the Service's present
     /// address, then one that it can share, then a free one.
-    fn find(
+    fn find_in_namespace_pool(
         &mut self,
         (key, pool): (&'a str, &'a Pool),
         family: Family,

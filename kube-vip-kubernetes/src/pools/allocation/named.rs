@@ -8,7 +8,7 @@ use super::{Addresses, Family, Problem, Service, Taken, first_untaken};
 pub(super) type Named<'a> = (&'a str, &'a NamedPool);
 
 /// Checks that a Service may have a pool's addresses.
-pub(super) fn permit(
+pub(super) fn check_permitted(
     policy: &Policy,
     (name, pool): Named<'_>,
     namespace: &str,
@@ -53,13 +53,13 @@ pub(super) fn candidates<'a>(
     if let Some(requested) = &service.pool {
         let pool = policy.pools().find(|(name, _)| name == requested);
         let pool = pool.ok_or_else(|| Problem::Unknown(requested.chars().take(64).collect()))?;
-        permit(policy, pool, namespace, service)?;
+        check_permitted(policy, pool, namespace, service)?;
         return Ok(vec![pool]);
     }
 
     let mut pools = Vec::new();
     for pool in policy.pools().filter(|(_, pool)| pool.auto_assign || is_current(pool, service)) {
-        match permit(policy, pool, namespace, service) {
+        match check_permitted(policy, pool, namespace, service) {
             Ok(()) => pools.push(pool),
             Err(Problem::NamespacePending) => return Err(Problem::NamespacePending),
             Err(_) => {}
@@ -99,8 +99,9 @@ impl<'a> Addresses<'a> {
         let given: Vec<IpAddr> = offer.iter().flatten().copied().collect();
 
         let missing = service.families.iter().zip(&offer).find(|(_, address)| address.is_none());
+        let accepts_partial_offer = !given.is_empty() && !service.needs_all;
         if let Some((family, _)) = missing
-            && (given.is_empty() || service.needs_all)
+            && !accepts_partial_offer
         {
             let names: Vec<&str> = pools.iter().map(|(name, _)| *name).collect();
             let ranges = pools.iter().flat_map(|(_, pool)| &pool.ranges);

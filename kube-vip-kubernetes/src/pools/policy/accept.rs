@@ -111,16 +111,19 @@ impl<'a> Builder<'a> {
         keys: &BTreeMap<String, String>,
     ) {
         let listings = self.listings;
-        let texts =
-            keys.iter().filter_map(|(key, text)| Some((key.strip_prefix(native::PREFIX)?, text)));
-        let texts: BTreeMap<_, _> = texts.collect();
+        let mut native_pools = BTreeMap::new();
+        for (key, text) in keys {
+            if let Some(name) = key.strip_prefix(native::PREFIX) {
+                native_pools.insert(name, text);
+            }
+        }
         if listings.is_listed(Kind::ConfigMap) {
-            pools.retain(|name, pool| pool.is_metallb || texts.contains_key(name.as_str()));
+            pools.retain(|name, pool| pool.is_metallb || native_pools.contains_key(name.as_str()));
         }
 
         let mut changed =
             self.read(Kind::AddressPool, pools, |spec, object| metallb::pool(spec, &object.labels));
-        for (name, text) in texts {
+        for (name, text) in native_pools {
             match native::parse(name, text) {
                 Ok(pool) => changed.push((name, pool)),
                 Err(error) => self.refuse(Kind::ConfigMap, name, &error, pools.contains_key(name)),
@@ -132,8 +135,13 @@ impl<'a> Builder<'a> {
         // it, as after a rename.
         pools.retain(|name, pool| {
             let is_deleted = pool.is_metallb && listings.is_absent(Kind::AddressPool, name);
-            pool.auto_assign &= !is_deleted;
-            !is_deleted || !changed.iter().any(|(_, new)| new.overlaps(pool))
+            if !is_deleted {
+                return true;
+            }
+
+            pool.auto_assign = false;
+            let is_replaced = changed.iter().any(|(_, new)| new.overlaps(pool));
+            !is_replaced
         });
 
         self.refuse_conflicts(pools, &mut changed);
@@ -149,8 +157,9 @@ impl<'a> Builder<'a> {
         while let Some((index, error)) = conflict(pools, changed) {
             let (name, pool) = changed.remove(index);
             let kind = if pool.is_metallb { Kind::AddressPool } else { Kind::ConfigMap };
-            let has_last = pools.get(name).is_some_and(|last| last.is_metallb == pool.is_metallb);
-            self.refuse(kind, name, &error, has_last);
+            let has_valid_version =
+                pools.get(name).is_some_and(|last| last.is_metallb == pool.is_metallb);
+            self.refuse(kind, name, &error, has_valid_version);
         }
     }
 
@@ -201,21 +210,18 @@ impl<'a> Builder<'a> {
         valid
     }
 
-    /// Reports an object that cannot be used. `has_last` means that an earlier valid version stays
+    /// Reports an object that cannot be used. `has_valid_version` means that an earlier valid version stays
     /// in force. For the ConfigMap, `name` is that of the pool.
-    fn refuse(&mut self, kind: Kind, name: &str, error: &str, has_last: bool) {
-        let effect = if has_last { "its last valid version applies" } else { "it is not used" };
+    fn refuse(&mut self, kind: Kind, name: &str, error: &str, has_valid_version: bool) {
+        let effect =
+            if has_valid_version { "its last valid version applies" } else { "it is not used" };
         let text = format!("{error}; correct it, until then {effect}");
 
         if kind == Kind::ConfigMap
             && let Some((config_map, _)) = self.listings.of(kind).next()
         {
-            self.report(
-                kind,
-                config_map,
-                /* is_refused */ true,
-                format!("pool {name}: {text}"),
-            );
+            let text = format!("pool {name}: {text}");
+            self.report(kind, config_map, /* is_refused */ true, text);
         } else {
             self.report(kind, name, /* is_refused */ true, text);
         }

@@ -77,13 +77,7 @@ pub(in crate::pools) async fn publish(server: &Access, node: &str, mut watch: Po
             if let Some(store) = &mut store
                 && last_written.as_ref() != Some(&text)
             {
-                let update = store.update(|annotations| {
-                    annotations.remove(KEY);
-                    if let Some(text) = &text {
-                        annotations.insert(KEY.to_owned(), text.clone());
-                    }
-                });
-                let error = update.await.err();
+                let error = write(store, text.as_deref()).await.err();
                 last_written = error.is_none().then_some(text);
                 last_error.note(error, warn_not_recorded, || ());
             }
@@ -96,6 +90,17 @@ pub(in crate::pools) async fn publish(server: &Access, node: &str, mut watch: Po
 
 fn warn_not_recorded(error: &str) {
     warn!("{error}; an agent that starts will not know the last valid pools");
+}
+
+/// Replaces the record with `text`, or removes it.
+async fn write(store: &mut Store, text: Option<&str>) -> Result<(), String> {
+    let update = store.update(|annotations| {
+        annotations.remove(KEY);
+        if let Some(text) = text {
+            annotations.insert(KEY.to_owned(), text.to_owned());
+        }
+    });
+    update.await
 }
 
 /// Writes an event for each problem of an existing object that is not in `reported` yet.

@@ -119,7 +119,10 @@ impl DeletionTimer {
             self.delay = DELETION_DELAY;
         }
 
-        let due = self.due.filter(|at| *at > now).unwrap_or(now + self.delay);
+        let due = match self.due {
+            Some(running_until) if running_until > now => running_until,
+            _ => now + self.delay,
+        };
         let has_deletions = !deleted_kinds(&policy.definitions, listings).is_empty();
         self.due = has_deletions.then_some(due);
     }
@@ -267,15 +270,15 @@ async fn is_being_uninstalled(client: Client, kind: Kind, namespace: &str) -> ku
 
     for (resource, name) in [crd, namespace] {
         let named = ListParams::default().fields(&format!("metadata.name={name}"));
-        match Api::<AnyObject>::all_with(client.clone(), &resource).list(&named).await {
-            // An empty list matches too: the object is gone.
-            Ok(found)
-                if found.iter().all(|object| object.metadata.deletion_timestamp.is_some()) =>
-            {
-                return Ok(true);
-            }
-            Err(error) if !crate::error::is_forbidden(&error) => return Err(error),
-            _ => {}
+        let found = match Api::<AnyObject>::all_with(client.clone(), &resource).list(&named).await {
+            Ok(found) => found,
+            Err(error) if crate::error::is_forbidden(&error) => continue,
+            Err(error) => return Err(error),
+        };
+
+        let is_intact = found.iter().any(|object| object.metadata.deletion_timestamp.is_none());
+        if !is_intact {
+            return Ok(true);
         }
     }
     Ok(false)

@@ -86,9 +86,7 @@ async fn run(
         let may_compare = is_list_complete && Instant::now() >= paused_until;
         let next_relist = relists.due.values().min().copied();
 
-        // Arms that yield a value go on to compare Services and slices; `true` also retries the
-        // slices that exceeded a cache limit.
-        let retries_over_limit = tokio::select! {
+        let comparison = tokio::select! {
             () = reflector.known.closed() => return,
             event = events.next() => {
                 let Some(event) = event else { return };
@@ -97,10 +95,10 @@ async fn run(
             }
             () = sleep_until(paused_until), if is_list_complete && !may_compare => continue,
             changed = services.changed(), if may_compare => match changed {
-                Ok(()) => false,
+                Ok(()) => Comparison::Changes,
                 Err(_) => return,
             },
-            _ = capacity_retry.tick(), if is_list_complete => true,
+            _ = capacity_retry.tick(), if is_list_complete => Comparison::RetryOverLimit,
             () = sleep_until(next_relist.unwrap_or_else(Instant::now)),
                 if is_list_complete && next_relist.is_some() =>
             {
@@ -112,11 +110,20 @@ async fn run(
         };
 
         let started = Instant::now();
-        let incomplete = relists.compare(&mut services, &reflector, retries_over_limit);
+        let incomplete = relists.compare(&mut services, &reflector, comparison);
         let now = Instant::now();
         paused_until = now + (now - started) * PAUSE_FACTOR;
         relists.schedule(incomplete, now);
     }
+}
+
+/// What a comparison of the Services with their slices covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Comparison {
+    /// What has changed since the last one.
+    Changes,
+    /// Everything, including the slices that exceeded a cache limit.
+    RetryOverLimit,
 }
 
 /// Decides which Services' slices are listed again, and when.
@@ -132,14 +139,14 @@ impl Relists {
         Self { due: BTreeMap::new(), limiter: RateLimiter::new(RATE), compared: None }
     }
 
-    /// Frees unused slices, and returns the Services whose slices are incomplete. `retry` includes slices that
-    /// exceeded a cache limit.
+    /// Frees unused slices, and returns the Services whose slices are incomplete.
     fn compare(
         &mut self,
         services: &mut watch::Receiver<Option<Services>>,
         reflector: &Reflector<Slices>,
-        retry: bool,
+        comparison: Comparison,
     ) -> Vec<Name> {
+        let retry = comparison == Comparison::RetryOverLimit;
         let mut incomplete = Vec::new();
 
         // Lock order: Services before slices.

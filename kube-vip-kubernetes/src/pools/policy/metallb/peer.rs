@@ -143,7 +143,8 @@ fn as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
     let remote = spec.take_nonzero("peerASN")?;
     let dynamic: String = spec.take("dynamicASN")?;
     match (remote, dynamic.as_str()) {
-        (remote @ Some(_), "") | (remote @ None, "external") => Ok((local, remote)),
+        (Some(remote), "") => Ok((local, Some(remote))),
+        (None, "external") => Ok((local, None)),
         (None, "internal") => Ok((local, Some(local))),
         _ => Err("exactly one of peerASN and dynamicASN (internal or external) must be set".into()),
     }
