@@ -255,7 +255,7 @@ impl Driver {
             kernel.set_vacated(true);
         }
 
-        // Ports on the host's own address are still in use.
+        // The rules stay if they balance ports on the host's own address, which are still in use.
         if let Some(nft) = &mut self.nft
             && !desired.vips.values().any(|vip| vip.host_address)
         {
@@ -475,7 +475,8 @@ impl Driver {
 
         // Unpinned programs vanish with a killed agent, so they get nftables rules as a backstop.
         let is_unpinned = self.kernel.as_ref().is_some_and(|kernel| kernel.pins.is_none());
-        if is_unpinned && self.own_clients.lifetime.is_some() {
+        let rules_expire = self.own_clients.lifetime.is_some();
+        if is_unpinned && rules_expire {
             self.backstop = Backstop::open(&instance, &self.fence);
         }
     }

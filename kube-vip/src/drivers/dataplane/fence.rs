@@ -7,8 +7,9 @@
 //! A killed agent's lease ends when its successor starts, because the new process does not know what the old one
 //! was granted.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::io;
+use std::iter::Peekable;
 use std::net::IpAddr;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,7 +36,7 @@ struct Inner {
     /// The VIPs with an offer or an active grant.
     known: BTreeMap<IpAddr, LeaseState>,
     /// The map's content, once it is written in batches. Reading it would cost more than a renewal.
-    copy: Vec<Lease>,
+    map_copy: Vec<Lease>,
     /// The lease indices known to have ended, which need no further map lookup.
     ended: BTreeSet<u32>,
     /// The VIPs whose active grant has been withdrawn.
@@ -61,8 +62,15 @@ enum Leases {
 #[derive(Default)]
 struct LeaseState {
     offered: Option<Term>,
-    /// The lease index and epoch of the active grant.
-    taken_up: Option<(u32, u64)>,
+    active_grant: Option<ActiveGrant>,
+}
+
+/// A grant that the driver has activated with [`Fence::take_up`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ActiveGrant {
+    /// The lease index.
+    index: u32,
+    epoch: u64,
 }
 
 /// A period of VIP ownership that the election offers.
@@ -114,7 +122,7 @@ impl Fence {
             inner: Arc::new(Mutex::new(Inner {
                 leases,
                 known: BTreeMap::new(),
-                copy: Vec::new(),
+                map_copy: Vec::new(),
                 ended: BTreeSet::new(),
                 withdrawn: BTreeSet::new(),
                 tunnels: None,
@@ -145,7 +153,7 @@ impl Fence {
         let last_deadline = inner.last_deadline;
         let terms = terms.map(|(vip, term)| (vip, term.ending_by(last_deadline)));
 
-        let Inner { leases, known, copy, ended, tunnels, backstop, .. } = &mut *inner;
+        let Inner { leases, known, map_copy, ended, tunnels, backstop, .. } = &mut *inner;
         // Only a large number of leases in the eBPF map, without tunnels, is written as one batch.
         let map = match leases {
             Leases::Map(_, map) if terms.len() >= BATCH_THRESHOLD && tunnels.is_none() => {
@@ -153,12 +161,12 @@ impl Fence {
             }
             _ => {
                 drop(inner);
-                return self.offer_each(terms, Ok(()));
+                return self.offer_each(terms);
             }
         };
 
-        if copy.is_empty() {
-            *copy = read_all(map).map_err(|error| failed(0, error))?;
+        if map_copy.is_empty() {
+            *map_copy = read_all(map).map_err(|error| failed(0, error))?;
         }
 
         let now = boot_time();
@@ -169,15 +177,14 @@ impl Fence {
         let mut states = known.iter_mut().peekable();
         for (vip, term) in terms {
             // Both sequences ascend, so one walk finds each state without a lookup.
-            while states.next_if(|(address, _)| **address < vip).is_some() {}
-            let Some((_, state)) = states.next_if(|(address, _)| **address == vip) else {
+            let Some(state) = advance_to(&mut states, vip) else {
                 unmatched_terms.push((vip, term));
                 continue;
             };
 
             state.offered = Some(term);
             let Some((index, _)) = state.active() else { continue };
-            let Some(lease) = copy.get_mut(index as usize) else { continue };
+            let Some(lease) = map_copy.get_mut(index as usize) else { continue };
             *lease = renewed(*lease, term, now);
             ended.remove(&index);
             if let Some(rules) = backstop {
@@ -189,21 +196,18 @@ impl Fence {
 
         let written = update_batch(map, "LEASES", &indices, &values).map_err(|error| {
             // The batch may be partly applied, so the next one reads the map again.
-            copy.clear();
+            map_copy.clear();
             failed(indices.first().copied().unwrap_or_default(), error.source)
         });
         drop(inner);
 
-        self.offer_each(unmatched_terms.into_iter(), written)
+        let unmatched_written = self.offer_each(unmatched_terms.into_iter());
+        written.and(unmatched_written)
     }
 
-    /// Offers all terms one by one. Returns the first error, beginning with that of `earlier`.
-    fn offer_each(
-        &self,
-        terms: impl Iterator<Item = (IpAddr, Term)>,
-        earlier: Result<(), FenceError>,
-    ) -> Result<(), FenceError> {
-        terms.map(|(vip, term)| self.offer(&vip, term)).fold(earlier, Result::and)
+    /// Offers the terms one by one. Returns the first error after trying all.
+    fn offer_each(&self, terms: impl Iterator<Item = (IpAddr, Term)>) -> Result<(), FenceError> {
+        try_all(terms.map(|(vip, term)| self.offer(&vip, term)))
     }
 
     /// Whether [`end_by`](Self::end_by) works. Deadlines in nftables are written later, by another thread.
@@ -244,7 +248,7 @@ impl Fence {
         let mut inner = self.lock();
         let Some(known) = inner.known.get_mut(vip) else { return Ok(()) };
         known.offered = None;
-        let Some((index, _)) = known.taken_up else {
+        let Some(index) = known.index() else {
             inner.known.remove(vip);
             return Ok(());
         };
@@ -275,7 +279,7 @@ impl Fence {
         inner.end_rules(&indices)?;
         drop(inner);
 
-        vips.iter().map(|vip| self.withdraw(vip)).fold(Ok(()), Result::and)
+        try_all(vips.iter().map(|vip| self.withdraw(vip)))
     }
 
     /// Returns the VIPs withdrawn since the last call. If a grant is offered again before the plan notices the
@@ -288,19 +292,19 @@ impl Fence {
     /// in the map.
     pub fn take_up(&self, vip: &IpAddr, index: u32, epoch: u64) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        let taken_up = Some((index, epoch));
+        let grant = Some(ActiveGrant { index, epoch });
         // The map already holds the latest offer, but nftables rules may have been flushed.
-        let is_unchanged = inner.known.get(vip).is_some_and(|known| known.taken_up == taken_up);
+        let is_unchanged = inner.known.get(vip).is_some_and(|known| known.active_grant == grant);
         if is_unchanged && matches!(inner.leases, Leases::Map(..)) {
             return Ok(());
         }
 
-        inner.known.entry(*vip).or_default().taken_up = taken_up;
+        inner.known.entry(*vip).or_default().active_grant = grant;
         let written = inner.write(vip);
         if written.is_err()
             && let Some(known) = inner.known.get_mut(vip)
         {
-            known.taken_up = None;
+            known.active_grant = None;
         }
         written
     }
@@ -309,7 +313,7 @@ impl Fence {
     pub fn give_up(&self, vip: &IpAddr, index: u32) -> Result<(), FenceError> {
         let mut inner = self.lock();
         if let Some(known) = inner.known.get_mut(vip) {
-            known.taken_up = None;
+            known.active_grant = None;
             if known.offered.is_none() {
                 inner.known.remove(vip);
             }
@@ -325,7 +329,7 @@ impl Fence {
         let mut inner = self.lock();
         for (vip, _) in leases {
             if let Some(known) = inner.known.get_mut(vip) {
-                known.taken_up = None;
+                known.active_grant = None;
             }
         }
         let indices: Vec<u32> = leases.iter().map(|(_, index)| *index).collect();
@@ -342,8 +346,8 @@ impl Fence {
     /// Returns the first error after trying all leases.
     pub fn give_up_all(&self) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        let taken = inner.known.values_mut().filter_map(|known| known.taken_up.take());
-        let indices: Vec<u32> = taken.map(|(index, _)| index).collect();
+        let taken = inner.known.values_mut().filter_map(|known| known.active_grant.take());
+        let indices: Vec<u32> = taken.map(|grant| grant.index).collect();
         inner.end_rules(&indices)?;
         inner.end_each(indices)
     }
@@ -359,8 +363,9 @@ impl Fence {
         let now = boot_time();
         let left: Vec<u32> = match &inner.leases {
             Leases::Map(_, map) => {
-                let all = (0..).zip(read_all(map.as_fd()).map_err(|error| failed(0, error))?);
-                all.filter(|(_, lease)| lease.until > now).map(|(index, _)| index).collect()
+                let leases = read_all(map.as_fd()).map_err(|error| failed(0, error))?;
+                let unexpired = (0..).zip(leases).filter(|(_, lease)| lease.until > now);
+                unexpired.map(|(index, _)| index).collect()
             }
             Leases::Rules(_) => (0..LEASES as u32).collect(),
             Leases::None => return Ok(()),
@@ -387,8 +392,9 @@ impl Fence {
     ) -> io::Result<()> {
         let write_rules = match &mut self.lock().tunnels {
             Some(tunnels) => tunnels.configure(ports),
-            none => none.insert(TunnelFence::open(instance)?).configure(ports),
+            unopened => unopened.insert(TunnelFence::open(instance)?).configure(ports),
         };
+        // Writing may wait for nftables, so it runs without the lock.
         write_rules()?;
         ports.keys().try_for_each(|vip| self.lock().write_tunnel(vip))
     }
@@ -447,13 +453,13 @@ impl Term {
 impl LeaseState {
     /// The lease index of the active grant.
     fn index(&self) -> Option<u32> {
-        self.taken_up.map(|(index, _)| index)
+        self.active_grant.map(|grant| grant.index)
     }
 
     /// The lease index and the offered term, if that belongs to the active grant.
     fn active(&self) -> Option<(u32, Term)> {
         let term = self.offered?;
-        let (index, epoch) = self.taken_up?;
+        let ActiveGrant { index, epoch } = self.active_grant?;
         (term.epoch == epoch).then_some((index, term))
     }
 }
@@ -476,7 +482,7 @@ impl Inner {
             rules.queue(index, lease);
         }
         self.leases.set(index, lease)?;
-        if let Some(copy) = self.copy.get_mut(index as usize) {
+        if let Some(copy) = self.map_copy.get_mut(index as usize) {
             *copy = lease;
         }
         Ok(())
@@ -502,7 +508,7 @@ impl Inner {
 
     /// Returns the first error after trying all leases.
     fn end_each(&mut self, indices: Vec<u32>) -> Result<(), FenceError> {
-        indices.into_iter().map(|index| self.end(index)).fold(Ok(()), Result::and)
+        try_all(indices.into_iter().map(|index| self.end(index)))
     }
 
     /// Ends a lease by setting its deadline to now, which preserves its start time.
@@ -544,6 +550,21 @@ impl Leases {
             Self::None => Ok(()),
         }
     }
+}
+
+/// Skips the states of lower addresses, and returns that of `vip` if it comes next.
+fn advance_to<'a>(
+    states: &mut Peekable<btree_map::IterMut<'a, IpAddr, LeaseState>>,
+    vip: IpAddr,
+) -> Option<&'a mut LeaseState> {
+    while states.next_if(|(address, _)| **address < vip).is_some() {}
+    let (_, state) = states.next_if(|(address, _)| **address == vip)?;
+    Some(state)
+}
+
+/// Runs all `attempts`, even after a failure, and returns the first error.
+fn try_all(attempts: impl Iterator<Item = Result<(), FenceError>>) -> Result<(), FenceError> {
+    attempts.fold(Ok(()), Result::and)
 }
 
 /// An uninterrupted lease keeps its start time.

@@ -70,7 +70,7 @@ struct Clients {
     recipe: Option<Arc<TableSpec>>,
     last: HashMap<IpAddr, LastConnection>,
     /// The clients that have an entry in `AFFINITIES`.
-    entered: HashSet<IpAddr>,
+    with_map_entry: HashSet<IpAddr>,
 }
 
 /// A client's last connection.
@@ -178,32 +178,24 @@ impl Sessions {
         let Some(records) = self.0.records.get() else { return Ok(()) };
         let ports = self.ports();
 
-        // First the flows to local backends, then the NAT flows. The latter are already replicated, so their sessions
-        // are not sent again.
-        for is_local in [true, false] {
-            let mut found = Vec::new();
-            records.visits(is_local, |flow, server, seen| {
-                if let Some(session) = session(flow, server, seen)
-                    && ports.contains(&session.port)
-                {
-                    found.push(session);
-                }
-            })?;
+        let is_local = true;
+        let local_sessions = read_sessions(records, &ports, is_local)?;
+        self.note(local_sessions, is_local);
 
-            if !is_local {
-                self.table_state().remove_superseded(&mut found);
-            }
-            self.note(found, is_local);
-        }
+        // NAT flows are already replicated, so their sessions are not sent again.
+        let is_local = false;
+        let mut nat_sessions = read_sessions(records, &ports, is_local)?;
+        self.table_state().remove_superseded(&mut nat_sessions);
+        self.note(nat_sessions, is_local);
 
-        self.look_for_datagrams(records, ports)?;
+        self.scan_half_open_udp(records, ports)?;
         self.expire();
         Ok(())
     }
 
     /// Records the sessions of half-open UDP flows. A UDP client that takes a new port for each request, as resolvers
     /// do, has only half-open flows.
-    fn look_for_datagrams(
+    fn scan_half_open_udp(
         &self,
         records: &Records,
         mut ports: BTreeSet<TransportAddr>,
@@ -291,17 +283,15 @@ impl SessionTable {
             let is_shared = self.ports.get(&session.port).and_then(Clients::shared_table).is_some();
             if is_shared {
                 let (vip, ..) = session.port;
-                let seen =
-                    last_seen_by_pod.entry((vip, session.client, session.server.ip())).or_default();
+                let pod = session.server.ip();
+                let seen = last_seen_by_pod.entry((vip, session.client, pod)).or_default();
                 *seen = session.seen.max(*seen);
             }
             sessions.push(session);
         }
 
         for ((vip, client, pod), seen) in last_seen_by_pod {
-            // The map is sorted by address, so the VIP's ports follow its lowest possible key.
-            let ports = self.ports.range((vip, 0, Protocol::Tcp)..);
-            for (port, clients) in ports.take_while(|((address, ..), _)| *address == vip) {
+            for (port, clients) in self.ports_of(vip) {
                 if let Some(table) = clients.shared_table()
                     && let Some(entry) = table.entries().find(|entry| entry.address == pod)
                 {
@@ -311,6 +301,12 @@ impl SessionTable {
             }
         }
         sessions
+    }
+
+    fn ports_of(&self, vip: IpAddr) -> impl Iterator<Item = (&TransportAddr, &Clients)> {
+        // The map is sorted by address, so the VIP's ports follow its lowest possible key.
+        let ports = self.ports.range((vip, 0, Protocol::Tcp)..);
+        ports.take_while(move |((address, ..), _)| *address == vip)
     }
 
     /// Removes the NAT sessions that would move a known client away from a serving backend, or to one that does not
@@ -323,8 +319,9 @@ impl SessionTable {
 
             let serving =
                 serving_by_port.entry(session.port).or_insert_with(|| clients.serving_backends());
-            let may_move = last.server == session.server || !serving.contains(&last.server);
-            may_move && serving.contains(&session.server)
+            let leaves_serving_backend =
+                last.server != session.server && serving.contains(&last.server);
+            !leaves_serving_backend && serving.contains(&session.server)
         });
     }
 
@@ -377,7 +374,7 @@ impl SessionTable {
             }
 
             // Refresh the entry's timestamp, from which a restarted agent restores the session.
-            if clients.entered.contains(&session.client) {
+            if clients.with_map_entry.contains(&session.client) {
                 self.due.insert(session.port);
                 needs_update = true;
             }
@@ -427,15 +424,32 @@ impl SessionTable {
                 continue;
             }
 
-            let Clients { last, entered, timeout, .. } = clients;
+            let Clients { last, with_map_entry, timeout, .. } = clients;
             last.retain(|_, last| now.saturating_sub(last.seen) <= *timeout);
-            if entered.iter().any(|client| !last.contains_key(client)) {
+            if with_map_entry.iter().any(|client| !last.contains_key(client)) {
                 self.due.insert(*port);
                 needs_update = true;
             }
         }
         needs_update
     }
+}
+
+/// The sessions at `ports`: those of the flows to local backends if `is_local`, otherwise those of the NAT flows.
+fn read_sessions(
+    records: &Records,
+    ports: &BTreeSet<TransportAddr>,
+    is_local: bool,
+) -> Result<Vec<Session>, SysError> {
+    let mut found = Vec::new();
+    records.visits(is_local, |flow, server, seen| {
+        if let Some(session) = session(flow, server, seen)
+            && ports.contains(&session.port)
+        {
+            found.push(session);
+        }
+    })?;
+    Ok(found)
 }
 
 /// `None` if the flow's protocol is not one that is balanced.
@@ -508,32 +522,32 @@ impl Clients {
         recipe.entries().any(|entry| SocketAddr::new(entry.address, entry.port) == server)
     }
 
-    /// Computes the entries of the clients that the table would move, and remembers those clients in `entered`.
+    /// Computes the entries of the clients that the table would move, and remembers those clients in `with_map_entry`.
     fn entries(&mut self, port: TransportAddr) -> Entries {
         let mut by_client = BTreeMap::new();
         if let Some(recipe) = &self.recipe
             && !self.last.is_empty()
         {
             let sessions = self.last.iter().map(|(client, last)| last.to_session(port, *client));
-            for (Session { client, .. }, slot) in strays(recipe, sessions) {
+            for (Session { client, .. }, slot) in remapped_sessions(recipe, sessions) {
                 let seen = self.last.get(&client).map_or(0, |last| last.replicated_at);
                 by_client.insert(client, Affinity { slot, seen });
             }
         }
 
-        self.entered = by_client.keys().copied().collect();
+        self.with_map_entry = by_client.keys().copied().collect();
         Entries { port, size: self.recipe.as_ref().map(|recipe| recipe.size), by_client }
     }
 
     /// Whether the table maps any of these clients to a different backend.
     fn would_remap(&self, sessions: &[Session]) -> bool {
         let Some(recipe) = &self.recipe else { return false };
-        strays(recipe, sessions.iter().copied()).next().is_some()
+        remapped_sessions(recipe, sessions.iter().copied()).next().is_some()
     }
 }
 
 /// The sessions whose backend is healthy but no longer in the client's slot, each with a slot value for that backend.
-fn strays(
+fn remapped_sessions(
     recipe: &TableSpec,
     sessions: impl Iterator<Item = Session>,
 ) -> impl Iterator<Item = (Session, Slot)> {
@@ -549,8 +563,13 @@ fn strays(
         let index = hash::of_client(recipe.seed, session.client).slot(recipe.size.slots());
         let hashed = slots.get(index as usize)?;
 
+        if hashed.backend() == slot.backend() {
+            return None;
+        }
+
         // The hashed slot's host may have older connections of the client, so unknown segments must look there.
-        (hashed.backend() != slot.backend()).then_some((session, slot.with_history(false)))
+        let was_here = false;
+        Some((session, slot.with_history(was_here)))
     })
 }
 

@@ -59,7 +59,7 @@ pub fn remove_left<'a>(
         match detach_clsact(name, tag(instance)) {
             Ok(false) => {}
             Ok(true) => report.removed.push(format!("clsact filters of {name}")),
-            Err(error) => report.failed.push(format!("clsact filters of {name}: {error}")),
+            Err(error) => report.failed.push(format!("clsact filters of {name}: {error:#}")),
         }
     }
     report

@@ -30,22 +30,22 @@ pub(crate) fn add(object: &[u8]) -> Option<Vec<u8>> {
 
     // The `void *` becomes the first added type, and the tag the first added name.
     let void_pointer = btf.records.len() as u32 + 1;
-    let tag = btf.names.len() as u32;
+    let tag_name = btf.names.len() as u32;
     // `struct btf_type`: a name, the kind in the high byte of a word, and the target type. Type 0 is `void`.
-    let mut added = vec![0, kind::PTR << 24, 0];
+    let mut added_types = vec![0, kind::PTR << 24, 0];
 
     let mut types = btf.types.to_vec();
     // Type ids start at 1. Each context parameter becomes a `void *`, and gets a tag that names its function and
     // position.
-    for (function, record) in (1..).zip(&btf.records) {
+    for (function_id, record) in (1..).zip(&btf.records) {
         for (position, offset) in contexts(&btf, record) {
             let type_id = types.get_mut(offset..)?.first_chunk_mut()?;
             *type_id = void_pointer.to_ne_bytes();
-            added.extend([tag, kind::DECL_TAG << 24, function, position]);
+            added_types.extend([tag_name, kind::DECL_TAG << 24, function_id, position]);
         }
     }
 
-    types.extend(added.into_iter().flat_map(u32::to_ne_bytes));
+    types.extend(added_types.into_iter().flat_map(u32::to_ne_bytes));
     btf::replace(object, &types, &[btf.names, TAG].concat())
 }
 
@@ -86,7 +86,8 @@ mod tests {
     fn contexts_become_tagged_void_pointers_and_nothing_else_changes() {
         let object = embedded();
         let tagged = add(&object).unwrap();
-        let (before, after) = (Btf::of(&object).unwrap(), Btf::of(&tagged).unwrap());
+        let before = Btf::of(&object).unwrap();
+        let after = Btf::of(&tagged).unwrap();
         assert!(after.records.iter().all(|it| contexts(&after, it).is_empty()));
 
         let mut functions = Vec::new();

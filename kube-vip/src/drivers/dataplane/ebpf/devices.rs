@@ -30,7 +30,8 @@ impl Devices {
     pub(crate) fn of(desired: &DataPlane) -> Self {
         let mut contents = Self { mirror: desired.mirror.unwrap_or_default(), ..Self::default() };
 
-        // There may be hundreds of tunnels. The programs need no entry for them, only `kube-vip explain` does.
+        // There may be hundreds of tunnels, so they get only the entries that remain. The programs need none for them,
+        // only `kube-vip explain` does.
         let (tunnels, ethernet): (Vec<_>, Vec<_>) =
             desired.uplinks.values().partition(|uplink| uplink.lacks_ethernet);
         for uplink in ethernet.into_iter().chain(tunnels) {

@@ -53,9 +53,14 @@ impl FrontendCache {
             clear_buckets(maps, &all)?;
         }
 
-        let moving = gone.iter().chain(changed.iter().map(|(key, _)| key));
-        let cached = moving.filter(|key| self.taken.get(&bucket_of(key)) == Some(key));
-        let vacated: Vec<u32> = cached.map(bucket_of).collect();
+        let mut vacated = Vec::new();
+        for key in gone.iter().chain(changed.iter().map(|(key, _)| key)) {
+            let bucket = bucket_of(key);
+            let is_cached = self.taken.get(&bucket) == Some(key);
+            if is_cached {
+                vacated.push(bucket);
+            }
+        }
         clear_buckets(maps, &vacated)?;
         for bucket in vacated {
             self.taken.remove(&bucket);

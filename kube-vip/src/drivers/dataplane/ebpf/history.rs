@@ -61,6 +61,7 @@ impl PreviousTable {
         let earlier = self.0.iter().flat_map(|slot| slot.history.0);
 
         let mut was_here = self.0.iter().any(|slot| slot.was_here);
+        // A slot names at most `DEPTH + 1` hosts. The connections of further ones are found by their stray reports.
         let mut hosts = Vec::new();
         for node in current.chain(earlier).filter(|node| *node != 0) {
             if node == THIS_NODE || is_hop(node) {
@@ -70,7 +71,6 @@ impl PreviousTable {
             }
         }
 
-        // The connections of further hosts are found by their stray reports.
         // The first host becomes each slot's node and the rest its history. Node 0 means none.
         hosts.resize(DEPTH + 1, 0);
         let history = History(std::array::from_fn(|index| hosts[index + 1]));
@@ -267,7 +267,9 @@ mod tests {
                 let read = read_back(&now, &pasts);
                 for (index, (old, new)) in before.0.iter().zip(&read.0).enumerate() {
                     let past = pasts.get(index).copied().unwrap_or_default();
-                    let (slot, node, history) = (now.slots[index], nodes[index], History::from(past));
+                    let slot = now.slots[index];
+                    let node = nodes[index];
+                    let history = History::from(past);
                     let was_here = node != HERE && (old.node == HERE || old.was_here);
                     prop_assert_eq!(*new, PreviousSlot { history, node, was_here });
                     prop_assert_eq!(slot.has_history(), past.is_some() || was_here);

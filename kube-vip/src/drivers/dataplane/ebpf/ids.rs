@@ -97,7 +97,8 @@ impl<K: Ord + Clone> Ids<K> {
     pub(crate) fn adopt(&mut self, key: K, id: u32) {
         // Every id below `next` is either in `free` or taken.
         let is_taken = id < self.next && !self.free.contains(&id);
-        if id < self.first || id >= self.limit || is_taken || self.taken.contains_key(&key) {
+        let is_in_range = (self.first..self.limit).contains(&id);
+        if !is_in_range || is_taken || self.taken.contains_key(&key) {
             return;
         }
 

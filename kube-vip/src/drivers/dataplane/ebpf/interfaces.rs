@@ -33,15 +33,20 @@ pub(crate) struct Interfaces {
     without_lro: BTreeSet<u32>,
     /// An uplink that had to use TC, and why. `auto` then means TC until an uplink is removed, so that the hook does
     /// not follow a reason that comes and goes.
-    fallback: Option<(String, String)>,
+    fallback: Option<TcFallback>,
     /// Side devices get the balancer.
     serves_side_devices: bool,
     /// The last contents written to the interface maps.
     devices: Option<Devices>,
     /// A previous agent's programs have been removed from unused interfaces.
-    swept: bool,
+    has_detached_inherited: bool,
     /// Skips checking for detached programs until the next audit, because listing filters takes the RTNL lock.
     is_audited: bool,
+}
+
+struct TcFallback {
+    uplink: String,
+    reason: String,
 }
 
 /// The programs to attach, and where to pin their links.
@@ -114,6 +119,7 @@ impl Interfaces {
         let primary_index = local.and_then(|node| node.hop4.as_ref()).map(|hop| hop.interface);
         let (primary, others): (Vec<_>, Vec<_>) =
             wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == primary_index);
+
         for (name, (uplink, role)) in others.into_iter().chain(primary) {
             self.attach(context, name, uplink, *role);
         }
@@ -138,12 +144,12 @@ impl Interfaces {
     }
 
     /// The first interface that uses TC instead of XDP, and why.
-    fn find_fallback(&self) -> Option<(String, String)> {
+    fn find_fallback(&self) -> Option<TcFallback> {
         for (name, attachment) in &self.attachments {
             if attachment.ingress == Ingress::Tc
                 && let Some(reason) = &attachment.hook_reason
             {
-                return Some((name.clone(), reason.clone()));
+                return Some(TcFallback { uplink: name.clone(), reason: reason.clone() });
             }
         }
         None
@@ -220,11 +226,11 @@ impl Interfaces {
             detach(&name, attachment);
         }
 
-        if !self.swept
+        if !self.has_detached_inherited
             && let Some(pins) = context.pins
         {
             detach_inherited(pins, context.tag, wanted, ports);
-            self.swept = true;
+            self.has_detached_inherited = true;
         }
     }
 
@@ -267,7 +273,8 @@ impl Interfaces {
         target: &Target<'_>,
         uplink: Uplink,
     ) {
-        let was_detached = !self.is_audited && attachment.drop_detached_links(target);
+        let is_audit = !self.is_audited;
+        let was_detached = is_audit && attachment.drop_detached_links(target);
         if was_detached {
             warn!(
                 interface = target.name,
@@ -279,7 +286,7 @@ impl Interfaces {
         if was_detached || must_retry || attachment.uplink != uplink {
             attachment.uplink = uplink;
             attachment.attach(object, target);
-        } else if !self.is_audited {
+        } else if is_audit {
             attachment.restore_order(object, target);
         }
     }
@@ -289,7 +296,7 @@ impl Interfaces {
         for (name, uplink) in &desired.uplinks {
             // A fallback that was due only to having nothing to balance ends once the plan allows XDP.
             if uplink.xdp == XdpMode::Auto {
-                self.fallback.take_if(|(_, reason)| reason == NOT_BALANCING);
+                self.fallback.take_if(|fallback| fallback.reason == NOT_BALANCING);
             }
 
             let may_use_xdp = uplink.xdp == XdpMode::Auto || uplink.keeps_native;
@@ -305,7 +312,7 @@ impl Interfaces {
             } else {
                 continue;
             };
-            self.fallback = Some((name.clone(), reason.to_owned()));
+            self.fallback = Some(TcFallback { uplink: name.clone(), reason: reason.to_owned() });
         }
     }
 
@@ -316,8 +323,8 @@ impl Interfaces {
             Some(_) if uplink.xdp != XdpMode::Auto => {
                 return Uplink { keeps_native: false, ..uplink.clone() };
             }
-            Some((cause, reason)) if cause == name => reason.clone(),
-            Some((cause, _)) => shares_tc_with(cause),
+            Some(fallback) if fallback.uplink == name => fallback.reason.clone(),
+            Some(fallback) => shares_tc_with(&fallback.uplink),
         };
         Uplink { xdp: XdpMode::Tc, reason: Some(reason), ..uplink.clone() }
     }

@@ -311,12 +311,12 @@ fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError
         return Ok(false);
     }
 
-    Ok(pins.maps_match(|name, entries| {
+    Ok(pins.maps_match(|name, pinned_entries| {
         let mut info = wanted.info(name)?;
         if let Some((group, spec)) = sizes::all().find(|(_, spec)| spec.name == name) {
             // The table may have grown.
             let full_size = sizes::entries(group, spec, limits, u32::MAX);
-            info.max_entries = entries.max(info.max_entries).min(full_size);
+            info.max_entries = pinned_entries.max(info.max_entries).min(full_size);
         }
         Some(info)
     }))

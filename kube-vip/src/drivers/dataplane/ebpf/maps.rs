@@ -261,7 +261,8 @@ pub(crate) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)
 
     // Room for the largest cluster takes 2 MiB, which only agents with room for its Pods need.
     let nodes = [("NODES", MAX_ENTRIES), ("PEERS", 4 * MAX_ENTRIES), ("PEER_IPS", 2 * MAX_ENTRIES)];
-    let nodes = (limits.backends > Limits::default().backends).then_some(nodes);
+    let is_large_cluster = limits.backends > Limits::default().backends;
+    let nodes = is_large_cluster.then_some(nodes);
 
     let flow_tables =
         sizes::all().map(|(group, spec)| (spec.name, sizes::entries(group, spec, limits, 0)));

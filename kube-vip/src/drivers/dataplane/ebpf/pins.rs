@@ -218,8 +218,8 @@ impl Pins {
     /// Restricts the pin directories to root. By default bpffs is world-writable, so another user could have created
     /// them first.
     pub(crate) fn restrict_to_root(&self) -> io::Result<()> {
-        close(&Self::all())?;
-        close(&self.instance)
+        restrict_or_remove(&Self::all())?;
+        restrict_or_remove(&self.instance)
     }
 
     /// Lists the data planes of previous agents, oldest first. Removes an interrupted takeover, unless it was already
@@ -278,10 +278,11 @@ impl Pins {
     /// A file system operation failed. The next agent can resume from that state.
     pub(crate) fn promote(&self, next: &Self, left: &[Leftover]) -> io::Result<()> {
         for Leftover(old) in left {
-            // Move the links and interface markers. Unlike map names, their names contain a dash.
             for path in entries(old) {
                 let name = path.file_name().unwrap_or_default();
-                if name == INGRESS || name.as_encoded_bytes().contains(&b'-') {
+                // Unlike map names, the names of links and interface markers contain a dash.
+                let is_link_or_marker = name.as_encoded_bytes().contains(&b'-');
+                if name == INGRESS || is_link_or_marker {
                     std::fs::rename(&path, next.version.join(name))?;
                 }
             }
@@ -437,7 +438,7 @@ fn number<N: std::str::FromStr>(path: &Path, name: &str) -> Option<N> {
 }
 
 /// Restricts a directory to root. If another user owns it, removes it with its contents.
-fn close(directory: &Path) -> io::Result<()> {
+fn restrict_or_remove(directory: &Path) -> io::Result<()> {
     let found = match std::fs::symlink_metadata(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         found => found?,
@@ -492,7 +493,7 @@ mod tests {
         chown(&theirs, Some(65534), None).unwrap();
         std::os::unix::fs::symlink(&own, &link).unwrap();
         for path in [&own, &theirs, &link, &dir.path().join("none")] {
-            close(path).unwrap();
+            restrict_or_remove(path).unwrap();
         }
         assert_eq!(fs::metadata(&own).unwrap().mode() & 0o777, 0o700);
         assert!(own.join("default").exists() && !theirs.exists() && !link.exists());

@@ -142,17 +142,22 @@ impl MapSnapshot {
     /// The index into `NODES` by which a VIP's packets reach a peer. They stay on the VIP's link if they can, or the
     /// peer's reverse path filter would reject them.
     pub(crate) fn path_to(&self, peer: &str, vip: IpAddr) -> Option<u32> {
-        let usual = *self.nodes.get(peer)?;
-        let Some((interface, _)) = self.uplink_of(vip) else { return Some(usual) };
+        let default_path = *self.nodes.get(peer)?;
+        let Some((vip_interface, _)) = self.uplink_of(vip) else { return Some(default_path) };
+        let stays_on_link = |path: u32| {
+            self.next_hop(path as u16, vip).is_some_and(|link| link.interface == vip_interface)
+        };
 
-        let of_peer = self.names.iter().filter(|(_, name)| name.as_str() == peer);
-        let others = of_peer.map(|(node, _)| u32::from(*node));
-        for node in [usual].into_iter().chain(others) {
-            if self.next_hop(node as u16, vip).is_some_and(|link| link.interface == interface) {
-                return Some(node);
+        if stays_on_link(default_path) {
+            return Some(default_path);
+        }
+        for (path, name) in &self.names {
+            let path = u32::from(*path);
+            if name.as_str() == peer && stays_on_link(path) {
+                return Some(path);
             }
         }
-        Some(usual)
+        Some(default_path)
     }
 
     /// The host id for each index into `NODES`.

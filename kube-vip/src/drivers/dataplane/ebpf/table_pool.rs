@@ -73,32 +73,31 @@ impl TablePool {
         let pooled = tables.iter().filter(|(_, table)| table.is_some()).count();
         self.reserve(maps, pins, pooled)?;
 
-        // The frontends whose own map is no longer needed.
-        let mut outdated = Vec::new();
+        let mut with_obsolete_map = Vec::new();
         let own_maps = maps.tables_sized.fd().as_fd();
         for &(id, table) in tables {
-            let old = cell_of(maps, id)?;
-            let new = match table {
+            let old_cell = cell_of(maps, id)?;
+            let new_cell = match table {
                 Some(table) => self.store(table)?,
                 None => None,
             };
 
-            let enters_pool = old.is_none() && new.is_some();
+            let enters_pool = old_cell.is_none() && new_cell.is_some();
             if enters_pool && sys::inner_id(own_maps, "TABLES_SIZED", id)?.is_some() {
-                outdated.push(id);
+                with_obsolete_map.push(id);
             }
 
             // `POOL_CELLS` holds the cell plus one, so that 0 means none.
-            let value = new.map_or(0, |cell| cell + 1);
+            let value = new_cell.map_or(0, |cell| cell + 1);
             sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", &id, &value)?;
-            self.retired.extend(old);
+            self.retired.extend(old_cell);
         }
 
-        if !outdated.is_empty() {
+        if !with_obsolete_map.is_empty() {
             // Rewriting a chunk waits for the running programs, which may still look for the old maps.
             self.install_from(maps, self.chunks.len() - 1)?;
-            sys::remove_batch(own_maps, "TABLES_SIZED", &outdated)?;
-            for id in outdated {
+            sys::remove_batch(own_maps, "TABLES_SIZED", &with_obsolete_map)?;
+            for id in with_obsolete_map {
                 pins.remove(id);
             }
         }

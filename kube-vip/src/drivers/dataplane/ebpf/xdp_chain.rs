@@ -69,7 +69,7 @@ impl Member {
         sys::lookup(self.next.as_fd(), NEXT, &ifindex).ok().flatten()
     }
 
-    fn put(&self, ifindex: u32, program: Option<BorrowedFd<'_>>) -> Result<(), SysError> {
+    fn set_next(&self, ifindex: u32, program: Option<BorrowedFd<'_>>) -> Result<(), SysError> {
         match program {
             Some(program) => {
                 sys::update(self.next.as_fd(), NEXT, &ifindex, &sys::fd_number(program))
@@ -162,21 +162,24 @@ fn receivers(ifindex: u32) -> Vec<u32> {
 impl ChainPosition {
     /// Joins the end of the chain. Returns the pin name of the first program's link, or `None` if that program is not
     /// kube-vip's.
-    pub(crate) fn take(&self) -> Result<Option<&'static str>, ChainError> {
+    pub(crate) fn join(&self) -> Result<Option<&'static str>, ChainError> {
         let _lock = lock()?;
         let members = members();
         let Some(own) = self.member(&members) else { return Ok(None) };
 
         let others = members.iter().filter(|member| member.id != own.id);
-        let first =
-            others.clone().find_map(|member| Some((member, member.attached_hook(self.ifindex)?)));
+        // The chain begins with the member whose link is attached to the interface.
+        let first = others.clone().find_map(|member| {
+            let hook = member.attached_hook(self.ifindex)?;
+            Some((member, hook))
+        });
         let Some((first, hook)) = first else { return Ok(None) };
 
         for ifindex in receivers(self.ifindex) {
             let is_chained = others.clone().any(|member| member.precedes(own, ifindex));
             if !is_chained {
                 let last = first.last_in_chain(&members, ifindex, own);
-                last.put(ifindex, Some(own.program.as_fd()))?;
+                last.set_next(ifindex, Some(own.program.as_fd()))?;
             }
         }
         Ok(Some(hook))
@@ -234,9 +237,9 @@ impl ChainPosition {
             let successor =
                 own.successor(members, ifindex).map(|successor| successor.program.as_fd());
             for predecessor in members.iter().filter(|member| member.precedes(own, ifindex)) {
-                predecessor.put(ifindex, successor)?;
+                predecessor.set_next(ifindex, successor)?;
             }
-            own.put(ifindex, None)?;
+            own.set_next(ifindex, None)?;
         }
         Ok(())
     }
@@ -277,7 +280,7 @@ fn known_interfaces(directory: &Path) -> BTreeSet<u32> {
 }
 
 /// Substitutes `program` in all chains for the instance's old programs, which are pinned in `left`. Then pins it in
-/// `place`.
+/// `directory`.
 pub(crate) fn replace_predecessor(
     left: &[PathBuf],
     directory: &Path,
@@ -298,7 +301,7 @@ pub(crate) fn replace_predecessor(
                 sys::update(next.as_fd(), NEXT, &ifindex, &fd)?;
             }
             for member in members.iter().filter(|member| member.precedes(old, ifindex)) {
-                member.put(ifindex, Some(program))?;
+                member.set_next(ifindex, Some(program))?;
             }
         }
     }

@@ -22,7 +22,9 @@ use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::TableSize;
 
 use super::guard::Guard;
-use super::rules::{ClockReading, FenceSpec, Part, Terms, begin, held_map, renew, vip_set};
+use super::rules::{
+    ClockReading, FenceSpec, Part, Terms, held_map, recreate_table, renew, vip_set,
+};
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::sync::server;
 use crate::drivers::dataplane::ebpf::tables::{Entry, TableSpec};
@@ -47,7 +49,7 @@ pub(crate) struct BalancerSpec {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct FrontendSpec {
     /// The frontend uses a node address, so it needs no lease.
-    own: bool,
+    is_node_address: bool,
     affinity: Affinity,
     silent: bool,
     /// The allowed source ranges; `None` allows all clients.
@@ -95,14 +97,18 @@ impl BalancerSpec {
             let mut frontend = Frontend::clone(frontend);
             let (_, _, protocol) = *port;
 
-            let is_here = |backend: &Backend| backend.way == ForwardingPath::Here;
-            if frontend.backends.values().any(|backend| is_here(backend) && backend.share() > 0) {
-                frontend.backends.retain(|_, backend| is_here(backend));
+            let is_local = |backend: &Backend| backend.way == ForwardingPath::Here;
+            let has_local_backend =
+                frontend.backends.values().any(|backend| is_local(backend) && backend.share() > 0);
+            if has_local_backend {
+                frontend.backends.retain(|_, backend| is_local(backend));
             } else {
-                elsewhere
-                    .extend(frontend.backends.keys().map(|address| server(protocol, *address)));
+                for address in frontend.backends.keys() {
+                    elsewhere.insert(server(protocol, *address));
+                }
             }
-            ports.insert(*port, FrontendSpec { own: true, ..FrontendSpec::of(&frontend) });
+            let spec = FrontendSpec { is_node_address: true, ..FrontendSpec::of(&frontend) };
+            ports.insert(*port, spec);
         }
 
         Self { ports, elsewhere, guard: Guard::default() }
@@ -166,7 +172,7 @@ impl FrontendSpec {
         let size = TableSize::ALL.iter().find(fits).copied().unwrap_or_default();
 
         Self {
-            own: frontend.host_address,
+            is_node_address: frontend.host_address,
             affinity: frontend.affinity,
             silent: frontend.silent,
             sources: frontend.sources.clone(),
@@ -216,7 +222,7 @@ pub(super) fn replace_all(
     now: ClockReading,
 ) {
     for part in parts(name) {
-        begin(batch, part, spec, owned);
+        recreate_table(batch, part, spec, owned);
         let version = Version::of(part);
         version.add_targets(batch, balanced);
         version.write_held_addresses(batch, balanced, spec, terms, now);
@@ -326,7 +332,7 @@ impl<'n> Version<'n> {
         batch.add_element(self.table, FRONTENDS, Element { key: &key, verdict, lifetime: None });
         // A node address joins the VIPs, whose connections are masqueraded. Only the ports of real VIPs drop
         // connections that have missed DNAT.
-        if frontend.own {
+        if frontend.is_node_address {
             self.add_to_set(batch, vip_set(self.v4), &octets(&vip));
         } else {
             self.add_to_set(batch, PORTS, &key);
@@ -406,17 +412,20 @@ impl<'n> Version<'n> {
             return;
         }
 
-        let names: Vec<_> = entries
-            .iter()
-            .map(|entry| backend_chain(backends[&(entry.address, entry.port, protocol)]))
-            .collect();
+        let mut backend_chains = Vec::with_capacity(entries.len());
+        for entry in &entries {
+            let number = backends[&(entry.address, entry.port, protocol)];
+            backend_chains.push(backend_chain(number));
+        }
+
         // Each slot costs a set element, and only weights and affinity need more than one per backend.
-        let is_even = entries.iter().all(|entry| entry.weight == entries[0].weight);
-        let verdicts: Vec<_> = if is_even && frontend.affinity == Affinity::None {
-            names.iter().map(|name| Verdict::Goto(name)).collect()
+        let has_equal_weights = entries.iter().all(|entry| entry.weight == entries[0].weight);
+        let verdicts: Vec<_> = if has_equal_weights && frontend.affinity == Affinity::None {
+            backend_chains.iter().map(|name| Verdict::Goto(name)).collect()
         } else {
             let slots = frontend.backends.table().slots;
-            slots.iter().map(|slot| Verdict::Goto(&names[slot.backend() as usize])).collect()
+            let chains = slots.iter().map(|slot| &backend_chains[slot.backend() as usize]);
+            chains.map(|name| Verdict::Goto(name)).collect()
         };
         let slot_map = batch.add_unnamed(self.table, &verdicts);
 
@@ -468,12 +477,12 @@ impl<'n> Version<'n> {
         renew(batch, self.part, spec, terms, Verdict::Goto(BALANCE), now);
 
         // A node address needs no lease, so it is always held.
-        let node_addresses: BTreeSet<_> = balanced
-            .ports
-            .iter()
-            .filter(|((address, ..), frontend)| frontend.own && self.has(*address))
-            .map(|((address, ..), _)| *address)
-            .collect();
+        let mut node_addresses = BTreeSet::new();
+        for (&(address, ..), frontend) in &balanced.ports {
+            if frontend.is_node_address && self.has(address) {
+                node_addresses.insert(address);
+            }
+        }
         for address in node_addresses {
             let verdict = Some(Verdict::Goto(BALANCE));
             let element = Element { key: &octets(&address), verdict, lifetime: None };

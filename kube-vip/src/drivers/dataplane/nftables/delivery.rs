@@ -80,19 +80,14 @@ impl DeliveryTables {
     /// Replaces the targets of some frontends. `None` removes one.
     pub(crate) fn update(&mut self, changes: Vec<(TransportAddr, Option<Targets>)>) {
         let mut batch = Batch::new();
-        let mut has_tables = true;
+        let mut all_tables_exist = true;
         for (port, new) in changes {
             let old = self.ports.remove(&port).unwrap_or_default();
             let table = self.table_for(&port);
-            write_targets(
-                &mut batch,
-                table,
-                port,
-                &old,
-                new.as_ref().unwrap_or(&Targets::default()),
-            );
+            let no_targets = Targets::default();
+            write_targets(&mut batch, table, port, &old, new.as_ref().unwrap_or(&no_targets));
 
-            has_tables &= self.written.iter().any(|(family, _)| *family == table.family);
+            all_tables_exist &= self.written.iter().any(|(family, _)| *family == table.family);
             if let Some(targets) = new {
                 self.ports.insert(port, targets);
             }
@@ -103,7 +98,7 @@ impl DeliveryTables {
             return;
         }
 
-        let is_committed = has_tables && self.commit(batch).is_ok();
+        let is_committed = all_tables_exist && self.commit(batch).is_ok();
         if !is_committed {
             self.rewrite();
         }
@@ -236,18 +231,24 @@ fn create(batch: &mut Batch, table: Table<'_>) {
 /// Adds the map from frontend and label to backend, and the chain that applies DNAT from it.
 fn add_translation(batch: &mut Batch, table: Table<'_>) {
     const CHAIN: &str = "translate";
-    /// Types of `nft`. Each part of a concatenation takes six bits.
+    /// The bits that each part takes in the type of a concatenation.
+    const TYPE_BITS: u32 = 6;
+    /// Types of `nft`.
     const CLASS_ID: u32 = 23;
     const INET_SERVICE: u32 = 13;
 
     let v4 = table.family == Family::Ipv4;
     let address_words = if v4 { 1 } else { 4 };
 
-    // A key is the address, protocol and port of a frontend, and a label. A value is the address and port of a backend.
+    // A key is the address, protocol and port of a frontend, and a label.
     let ports = port_set(BACKENDS, v4);
-    let keys = Set { kind: ports.kind << 6 | CLASS_ID, length: ports.length + 4, ..ports };
-    let address_type = ports.kind >> 12;
-    batch.add_value_map(table, keys, address_type << 6 | INET_SERVICE, 4 * (address_words + 1));
+    let keys = Set { kind: ports.kind << TYPE_BITS | CLASS_ID, length: ports.length + 4, ..ports };
+
+    // A value is the address and port of a backend.
+    let address_type = ports.kind >> (2 * TYPE_BITS);
+    let value_type = address_type << TYPE_BITS | INET_SERVICE;
+    let value_length = 4 * (address_words + 1);
+    batch.add_value_map(table, keys, value_type, value_length);
     batch.add_chain(table, CHAIN, Some(Hook::TranslateArrivingFirst));
 
     // A label may arrive in the source MAC address. It is moved to the packet's priority, where the next rule reads it.
@@ -259,6 +260,7 @@ fn add_translation(batch: &mut Batch, table: Table<'_>) {
     ];
     batch.add_rule(table, CHAIN, &label_from_mac);
 
+    // The label follows the frontend's address, protocol and port in the key.
     let translation = [
         Load(Meta::Priority, Word(address_words + 2)),
         Value(One, BACKENDS),
@@ -272,8 +274,13 @@ fn add_translation(batch: &mut Batch, table: Table<'_>) {
 fn add_marking(batch: &mut Batch, table: Table<'_>) {
     let v4 = table.family == Family::Ipv4;
     let address_words = if v4 { 1 } else { 4 };
-    let [new, translated, mark, other_marks, lent, zero] =
-        [NEW, TRANSLATED, PROXY_MARK, !PROXY_MARK, LENT_PRIORITY, 0].map(u32::to_ne_bytes);
+    let new = NEW.to_ne_bytes();
+    let translated = TRANSLATED.to_ne_bytes();
+    let mark = PROXY_MARK.to_ne_bytes();
+    let other_marks = (!PROXY_MARK).to_ne_bytes();
+    let lent = LENT_PRIORITY.to_ne_bytes();
+    let zero = [0; 4];
+
     batch.add_set(table, port_set(MARKED, v4));
 
     let is_new = [Track(ConntrackKey::State, One), Mask(One, &new), Compare(One, Different, &zero)];

@@ -28,27 +28,17 @@ pub(crate) struct DrainingBackends {
     suspended: BTreeSet<Member>,
     vips: BTreeSet<IpAddr>,
     /// When each backend began to drain; `None` once its connections have been ended.
-    since: BTreeMap<Member, Option<Instant>>,
+    draining_since: BTreeMap<Member, Option<Instant>>,
 }
 
 impl DrainingBackends {
     /// Deletes the conntrack entries of timed-out drains, unusable UDP backends, and UDP flows to removed VIPs.
     pub(crate) fn delete_stale_flows(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
         let usable_udp = members(desired, |protocol, backend| {
-            protocol == Protocol::Udp
-                && !backend.excluded
-                && !matches!(backend.way, ForwardingPath::None(_))
+            protocol == Protocol::Udp && !backend.excluded && has_path(backend)
         });
         let mut ended = self.track_drains(desired);
-
-        // A silent host loses its path when it counts as dead. Another backend then resets its clients.
-        let unreachable = members(desired, |_, backend| {
-            backend.weight > 0 && matches!(backend.way, ForwardingPath::None(_))
-        });
-        ended.extend(self.suspended.intersection(&unreachable));
-        self.suspended = members(desired, |_, backend| {
-            backend.weight == 0 && matches!(backend.way, ForwardingPath::Kernel(_))
-        });
+        ended.extend(self.track_suspensions(desired));
 
         self.vips.extend(desired.vips.keys());
         let removed_vips: BTreeSet<IpAddr> =
@@ -59,14 +49,27 @@ impl DrainingBackends {
             // The first call also scans for a previous agent's UDP flows.
             None => !usable_udp.is_empty(),
         };
-        if !ended.is_empty() || !removed_vips.is_empty() || has_udp_changed {
+        let may_have_stale_flows = !ended.is_empty() || !removed_vips.is_empty() || has_udp_changed;
+        if may_have_stale_flows {
             delete_flows(desired, &ended, &removed_vips, &usable_udp)?;
             self.vips.retain(|vip| !removed_vips.contains(vip));
-            self.since.extend(ended.into_iter().map(|member| (member, None)));
+            self.draining_since.extend(ended.into_iter().map(|member| (member, None)));
         }
 
         self.usable_udp = Some(usable_udp);
         Ok(())
+    }
+
+    /// Records the suspended backends, and returns those that were suspended and have now lost their path.
+    fn track_suspensions(&mut self, desired: &DataPlane) -> Vec<Member> {
+        // A silent host loses its path when it counts as dead. Another backend then resets its clients.
+        let unreachable = members(desired, |_, backend| backend.weight > 0 && !has_path(backend));
+        let lost = self.suspended.intersection(&unreachable).copied().collect();
+
+        self.suspended = members(desired, |_, backend| {
+            backend.weight == 0 && matches!(backend.way, ForwardingPath::Kernel(_))
+        });
+        lost
     }
 
     /// Records when each backend began to drain, and returns those whose drain has timed out.
@@ -77,20 +80,21 @@ impl DrainingBackends {
         let now = Instant::now();
         for member in self.planned.union(&planned) {
             if serving.contains(member) {
-                self.since.remove(member);
+                self.draining_since.remove(member);
             } else {
-                self.since.entry(*member).or_insert(Some(now));
+                self.draining_since.entry(*member).or_insert(Some(now));
             }
         }
 
         // A removed backend is remembered only while its connections have yet to be ended.
-        self.since.retain(|member, since| {
-            planned.contains(member) || (since.is_some() && desired.drain_timeout.is_some())
+        self.draining_since.retain(|member, since| {
+            let awaits_timeout = since.is_some() && desired.drain_timeout.is_some();
+            planned.contains(member) || awaits_timeout
         });
         self.planned = planned;
 
         let Some(timeout) = desired.drain_timeout else { return BTreeSet::new() };
-        self.since
+        self.draining_since
             .iter()
             .filter(|(_, since)| since.is_some_and(|since| now - since >= timeout))
             .map(|(member, _)| *member)
@@ -98,6 +102,11 @@ impl DrainingBackends {
     }
 }
 
+fn has_path(backend: &Backend) -> bool {
+    !matches!(backend.way, ForwardingPath::None(_))
+}
+
+/// The backends of all frontends that `is_wanted` selects.
 fn members(desired: &DataPlane, is_wanted: fn(Protocol, &Backend) -> bool) -> BTreeSet<Member> {
     let mut members = BTreeSet::new();
     for (port, frontend) in desired.frontends.iter() {
@@ -128,9 +137,9 @@ fn delete_flows(
         let port = (vip, connection.target.port(), protocol);
         let member = (port, connection.server);
 
+        let is_balanced = desired.frontends.contains_key(&port) || removed_vips.contains(&vip);
         // A flow without DNAT goes to another host that owns the VIP.
-        let is_ours = (desired.frontends.contains_key(&port) || removed_vips.contains(&vip))
-            && connection.server != connection.target;
+        let is_ours = is_balanced && connection.server != connection.target;
         let is_lost = protocol == Protocol::Udp && is_ours && !usable_udp.contains(&member);
         ended.contains(&member) || is_lost
     })?;

@@ -111,10 +111,9 @@ impl NftDataPlane {
         }
 
         let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
-        // Node addresses need no fence, and neither do routed VIPs that this host does not hold.
-        let vips =
-            desired.vips.iter().filter(|(_, vip)| !vip.host_address && (vip.held || !vip.routed));
-        let is_installed = self.set_vips(interfaces.collect(), vips.map(|(address, _)| address))?;
+        let fenced = desired.vips.iter().filter(|(_, vip)| needs_fence(vip));
+        let is_installed =
+            self.set_vips(interfaces.collect(), fenced.map(|(address, _)| address))?;
         if is_installed {
             self.start_leases(desired, fence)?;
         }
@@ -141,10 +140,14 @@ impl NftDataPlane {
     /// Ends the leases of the VIPs that this host no longer holds, and frees the indices that the plan no longer needs.
     fn end_lost_leases(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
         let known: Vec<_> = self.lease_indices.iter().map(|(vip, index)| (*vip, index)).collect();
-        let is_lost = |(vip, _): &&(IpAddr, u32)| {
-            desired.vips.get(vip).is_none_or(|vip| vip.grant.is_none() && !is_shared(vip))
-        };
-        let lost: Vec<_> = known.iter().filter(is_lost).copied().collect();
+        let mut lost = Vec::new();
+        for &(address, index) in &known {
+            let keeps_lease =
+                desired.vips.get(&address).is_some_and(|vip| vip.grant.is_some() || is_shared(vip));
+            if !keeps_lease {
+                lost.push((address, index));
+            }
+        }
         fence.give_up_each(&lost)?;
 
         for (vip, _) in known {
@@ -200,6 +203,11 @@ impl NftDataPlane {
 
 /// An unlimited term for VIPs that all hosts hold, because the rules balance only VIPs with a lease.
 const UNLIMITED_TERM: Term = Term { epoch: 0, until: u64::MAX };
+
+/// Node addresses need no fence, and neither do routed VIPs that this host does not hold.
+fn needs_fence(vip: &Vip) -> bool {
+    !vip.host_address && (vip.held || !vip.routed)
+}
 
 /// Whether this host holds a VIP without having been elected for it.
 fn is_shared(vip: &Vip) -> bool {

@@ -80,9 +80,9 @@ struct State {
     written: Terms,
     /// The leases in flight, including those of failed writes that may still have been applied.
     sent: Terms,
-    /// The number of requested changes. `tried` counts those that were attempted.
-    changes: u64,
-    tried: u64,
+    requested_changes: u64,
+    /// The number of requested changes that the writer has attempted.
+    attempted_changes: u64,
     /// A caller is waiting, so the write must not be delayed.
     urgent: bool,
     /// The error of the last write.
@@ -133,12 +133,12 @@ impl State {
             terms: self.terms.clone(),
             balanced: self.balanced.clone(),
             ended: self.only_ended(),
-            change_number: self.changes,
+            change_number: self.requested_changes,
             closing: self.closing,
         };
 
         if std::mem::take(&mut self.retry_balancer) {
-            writer.refused = None;
+            writer.rejected = None;
         }
         self.mark_sent();
         request
@@ -322,7 +322,7 @@ impl NftFence {
     pub(crate) fn queue(&self, index: u32, lease: Lease) {
         let mut state = self.0.lock();
         state.terms.insert(index, lease);
-        state.changes += 1;
+        state.requested_changes += 1;
         self.0.requested.notify_one();
     }
 
@@ -353,13 +353,13 @@ impl Shared {
         mut state: MutexGuard<'_, State>,
         timeout: Duration,
     ) -> io::Result<()> {
-        state.changes += 1;
+        state.requested_changes += 1;
         state.urgent = true;
-        let change_number = state.changes;
+        let change_number = state.requested_changes;
         self.requested.notify_one();
 
-        let waited =
-            self.done.wait_timeout_while(state, timeout, |state| state.tried < change_number);
+        let is_pending = |state: &mut State| state.attempted_changes < change_number;
+        let waited = self.done.wait_timeout_while(state, timeout, is_pending);
         let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {
             let text = format!("nftables update timed out after {timeout:?}");
@@ -375,7 +375,7 @@ impl Shared {
     /// Waits for a requested change, or for a wall-clock step that invalidates the deadlines.
     fn wait_for_change(&self, wall_offset: u64) -> MutexGuard<'_, State> {
         let mut state = self.lock();
-        while state.changes == state.tried {
+        while state.requested_changes == state.attempted_changes {
             let now = boot_time();
             let has_deadline = |lease: &Lease| lease.until != u64::MAX && lease.holds_at(now);
             if !state.written.values().any(has_deadline) {
@@ -383,8 +383,7 @@ impl Shared {
                 continue;
             }
 
-            let step = ClockReading::now().wall_offset().wrapping_sub(wall_offset).cast_signed();
-            if step.unsigned_abs() > CLOCK_STEP_THRESHOLD {
+            if has_clock_stepped(wall_offset) {
                 break;
             }
 
@@ -393,6 +392,12 @@ impl Shared {
         }
         state
     }
+}
+
+/// Whether the wall clock has been stepped since its offset from boot time was `old_offset`.
+fn has_clock_stepped(old_offset: u64) -> bool {
+    let step = ClockReading::now().wall_offset().wrapping_sub(old_offset).cast_signed();
+    step.unsigned_abs() > CLOCK_STEP_THRESHOLD
 }
 
 /// The writer thread: writes each requested state to the kernel and publishes the result, until the fence is closed or
@@ -413,7 +418,7 @@ fn run(mut writer: Writer, shared: &Shared) {
             state.failure =
                 Some(Failure(io::ErrorKind::Other, "another agent has the rules".into()));
             // All present and future requests fail at once.
-            state.tried = u64::MAX;
+            state.attempted_changes = u64::MAX;
             shared.done.notify_all();
             return;
         }
@@ -425,14 +430,14 @@ fn run(mut writer: Writer, shared: &Shared) {
         let result = request.write(&mut writer, &mut wall_offset);
 
         let mut state = shared.lock();
-        state.unbalanced = writer.refused.as_ref().map(|(_, reason)| reason.clone());
-        state.tried = request.change_number;
+        state.unbalanced = writer.rejected.as_ref().map(|rejected| rejected.reason.clone());
+        state.attempted_changes = request.change_number;
         match result {
             Ok(()) if request.closing => state.record_success(Terms::new()),
             Ok(()) => state.record_success(request.terms),
             Err(error) => state.record_failure(&error),
         }
-        state.fence_hook = writer.built.as_ref().map(|(_, options)| options.fence_hook);
+        state.fence_hook = writer.installed.as_ref().map(|fence| fence.options.fence_hook);
 
         shared.done.notify_all();
         if request.closing {

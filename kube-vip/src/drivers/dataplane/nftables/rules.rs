@@ -61,6 +61,14 @@ pub(super) struct ClockReading {
     pub(super) wall: u64,
 }
 
+/// The end of a lease, in the two forms that the rules need.
+struct Deadline {
+    /// Wall-clock time in nanoseconds.
+    wall: u64,
+    /// The remaining time; `None` if it is unlimited.
+    lifetime: Option<Duration>,
+}
+
 impl ClockReading {
     pub(super) fn now() -> Self {
         // Read the wall clock first, so that a pause between the readings can only shorten a lease.
@@ -73,10 +81,10 @@ impl ClockReading {
         self.wall.wrapping_sub(self.boot)
     }
 
-    /// A lease's wall-clock deadline and remaining time; `None` if it has expired.
-    fn deadline(&self, lease: Lease) -> Option<(u64, Option<Duration>)> {
+    /// A lease's deadline; `None` if it has expired.
+    fn deadline(&self, lease: Lease) -> Option<Deadline> {
         if lease.until == u64::MAX {
-            return Some((u64::MAX, None));
+            return Some(Deadline { wall: u64::MAX, lifetime: None });
         }
         if !lease.holds_at(self.boot) {
             return None;
@@ -88,7 +96,7 @@ impl ClockReading {
         if lifetime.is_zero() {
             return None;
         }
-        Some((self.wall.saturating_add(left), Some(lifetime)))
+        Some(Deadline { wall: self.wall.saturating_add(left), lifetime: Some(lifetime) })
     }
 }
 
@@ -142,7 +150,7 @@ pub(super) fn replace_all(
     let FenceOptions { fence_hook, owned } = options;
     let mut batch = Batch::new();
     for part in parts(name, spec, fence_hook) {
-        begin(&mut batch, part, spec, owned);
+        recreate_table(&mut batch, part, spec, owned);
         renew(&mut batch, part, spec, terms, Verdict::Accept, now);
     }
 
@@ -169,18 +177,18 @@ fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
     };
     batch.add_chain(table, CLAIMS, Some(hook));
 
-    for (v4, claim) in claims(table.family) {
+    for Claim { v4, matcher } in claims(table.family) {
         let if_held = [Expression::Map(Register::One, held_map(v4))];
-        batch.add_rule(table, CLAIMS, &[&claim[..], &if_held].concat());
+        batch.add_rule(table, CLAIMS, &[&matcher[..], &if_held].concat());
 
         let is_vip = [Expression::In(Register::One, vip_set(v4))];
         let discard = [Expression::Do(Verdict::Drop)];
-        batch.add_rule(table, CLAIMS, &[&claim[..], &is_vip, &UNLESS_EXPIRED, &discard].concat());
+        batch.add_rule(table, CLAIMS, &[&matcher[..], &is_vip, &UNLESS_EXPIRED, &discard].concat());
     }
 }
 
 /// Updates only the lease deadlines.
-pub(super) fn terms(
+pub(super) fn write_deadlines(
     batch: &mut Batch,
     name: &str,
     spec: &FenceSpec,
@@ -194,7 +202,7 @@ pub(super) fn terms(
 }
 
 /// Recreates a table with all VIPs and no leases.
-pub(super) fn begin(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, owned: bool) {
+pub(super) fn recreate_table(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, owned: bool) {
     let table = part.table;
     // Add the table first, because deleting a missing one fails the batch.
     batch.add_table(table, false);
@@ -233,13 +241,13 @@ pub(super) fn held_map(v4: bool) -> &'static str {
     if v4 { "held4" } else { "held6" }
 }
 
-/// Writes the held VIPs and their deadlines. `then` is the verdict while a lease is valid.
+/// Writes the held VIPs and their deadlines.
 pub(super) fn renew(
     batch: &mut Batch,
     part: Part<'_>,
     spec: &FenceSpec,
     terms: &Terms,
-    then: Verdict<'_>,
+    while_valid: Verdict<'_>,
     now: ClockReading,
 ) {
     use Expression::{Compare, Do, Load, NetworkOrder};
@@ -250,21 +258,22 @@ pub(super) fn renew(
         batch.empty_set(table, held_map(v4));
     }
 
-    for (vip, lease) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
-        let chain = lease_chain(*lease);
+    for (vip, index) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
+        let chain = lease_chain(*index);
         batch.empty_chain(table, &chain);
 
-        if let Some((deadline, lifetime)) = terms.get(lease).and_then(|lease| now.deadline(*lease))
+        if let Some(lease) = terms.get(index)
+            && let Some(deadline) = now.deadline(*lease)
         {
             let verdict = Some(Verdict::Goto(&chain));
-            let element = Element { key: &octets(vip), verdict, lifetime };
+            let element = Element { key: &octets(vip), verdict, lifetime: deadline.lifetime };
             batch.add_element(table, held_map(vip.is_ipv4()), element);
 
             let rule = [
                 Load(Meta::Time, Register::One),
                 NetworkOrder(Register::One),
-                Compare(Register::One, Comparison::Less, &deadline.to_be_bytes()),
-                Do(then),
+                Compare(Register::One, Comparison::Less, &deadline.wall.to_be_bytes()),
+                Do(while_valid),
             ];
             batch.add_rule(table, &chain, &rule);
         }
@@ -283,51 +292,81 @@ pub(super) fn end(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, leases: &
 
 /// The matches for packets that claim a VIP: by ARP sender address, or by ICMP source address, which covers neighbour
 /// discovery. Both the kernel (`ndisc_send_na` in net/ipv6/ndisc.c) and the agent advertise an address from that
-/// address. Offsets are relative to the network header; these packets have no extension headers.
-///
-/// Each match leaves the claimed address in the register, and comes with true if that is an IPv4 address.
-fn claims(family: Family) -> Vec<(bool, Vec<Expression<'static>>)> {
-    const ICMP: &[u8] = &[1];
-    const ICMPV6: &[u8] = &[58];
-
-    /// The type and code of an ICMP message.
-    const ECHO_REQUEST: &[u8] = &[8, 0];
-    const FRAGMENTATION_NEEDED: &[u8] = &[3, 4];
-    /// The type of an ICMPv6 message.
-    const ECHO_REQUEST_V6: &[u8] = &[128];
-    const PACKET_TOO_BIG: &[u8] = &[2];
+/// address.
+fn claims(family: Family) -> Vec<Claim> {
     const ETHERTYPE_ARP: &[u8] = &[0x08, 0x06];
     const ETHERTYPE_IPV4: &[u8] = &[0x08, 0x00];
     const ETHERTYPE_IPV6: &[u8] = &[0x86, 0xdd];
 
-    // The sender's IP address.
-    let arp = [load(14, 4)];
-
-    let is_icmp = [load(9, 1), equals(ICMP)];
-    // Later fragments have no ICMP header (RFC 791 §3.2).
-    let is_first = [load(6, 2), Expression::Mask(Register::One, &[0x1f, 0xff]), equals(&[0, 0])];
-    // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
-    let is_claim = [load(20, 2), differs(ECHO_REQUEST), load(20, 2), differs(FRAGMENTATION_NEEDED)];
-    let source = [load(12, 4)];
-    let icmp = [&is_icmp[..], &is_first, &is_claim, &source].concat();
-
-    let is_icmpv6 = [load(6, 1), equals(ICMPV6)];
-    let is_claim = [load(40, 1), differs(ECHO_REQUEST_V6), load(40, 1), differs(PACKET_TOO_BIG)];
-    let source = [load(8, 16)];
-    let icmpv6 = [&is_icmpv6[..], &is_claim, &source].concat();
-
     match family {
-        Family::Arp => vec![(true, arp.to_vec())],
+        Family::Arp => vec![Claim::arp()],
         // The ARP table covers IPv4.
-        Family::Ipv4 | Family::Ipv6 => vec![(false, icmpv6)],
+        Family::Ipv4 | Family::Ipv6 => vec![Claim::icmpv6()],
         Family::Device => vec![
-            (true, [&has_ethertype(ETHERTYPE_ARP)[..], &arp].concat()),
-            (true, [&has_ethertype(ETHERTYPE_IPV4)[..], &icmp].concat()),
-            (false, [&has_ethertype(ETHERTYPE_IPV6)[..], &icmpv6].concat()),
+            Claim::arp().with_ethertype(ETHERTYPE_ARP),
+            Claim::icmp().with_ethertype(ETHERTYPE_IPV4),
+            Claim::icmpv6().with_ethertype(ETHERTYPE_IPV6),
         ],
     }
 }
 
+/// Matches one kind of packet that claims an address. These packets have no extension headers.
+struct Claim {
+    /// The claimed address is an IPv4 address.
+    v4: bool,
+    /// Leaves the claimed address in the register.
+    matcher: Vec<Expression<'static>>,
+}
+
+impl Claim {
+    fn arp() -> Self {
+        let sender_address = load(14, 4);
+        Self { v4: true, matcher: vec![sender_address] }
+    }
+
+    fn icmp() -> Self {
+        const ICMP: &[u8] = &[1];
+        const FRAGMENT_OFFSET_MASK: &[u8] = &[0x1f, 0xff];
+        /// The type and code of an ICMP message.
+        const ECHO_REQUEST: &[u8] = &[8, 0];
+        const FRAGMENTATION_NEEDED: &[u8] = &[3, 4];
+
+        let protocol = load(9, 1);
+        let fragment = load(6, 2);
+        let source = load(12, 4);
+        let type_and_code = load(20, 2);
+
+        let is_icmp = [protocol, equals(ICMP)];
+        // Later fragments have no ICMP header (RFC 791 §3.2).
+        let is_first =
+            [fragment, Expression::Mask(Register::One, FRAGMENT_OFFSET_MASK), equals(&[0, 0])];
+        // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
+        let is_claim =
+            [type_and_code, differs(ECHO_REQUEST), type_and_code, differs(FRAGMENTATION_NEEDED)];
+        Self { v4: true, matcher: [&is_icmp[..], &is_first, &is_claim, &[source]].concat() }
+    }
+
+    fn icmpv6() -> Self {
+        const ICMPV6: &[u8] = &[58];
+        const ECHO_REQUEST: &[u8] = &[128];
+        const PACKET_TOO_BIG: &[u8] = &[2];
+
+        let next_header = load(6, 1);
+        let source = load(8, 16);
+        let icmp_type = load(40, 1);
+
+        let is_icmpv6 = [next_header, equals(ICMPV6)];
+        // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
+        let is_claim = [icmp_type, differs(ECHO_REQUEST), icmp_type, differs(PACKET_TOO_BIG)];
+        Self { v4: false, matcher: [&is_icmpv6[..], &is_claim, &[source]].concat() }
+    }
+
+    fn with_ethertype(self, ethertype: &'static [u8]) -> Self {
+        Self { matcher: [&has_ethertype(ethertype)[..], &self.matcher].concat(), ..self }
+    }
+}
+
+/// Loads bytes at an offset from the network header.
 fn load(offset: u32, length: u32) -> Expression<'static> {
     Expression::Packet { offset, length, to: Register::One }
 }

@@ -270,9 +270,9 @@ fn many_leases_end_in_one_transaction() {
         }
         rules.flush();
         assert_eq!(bench.answering(), VIPS);
-        let requests = rules.0.lock().changes;
+        let requests = rules.0.lock().requested_changes;
         fence.withdraw_all(&Vec::from_iter(bench.spec.vips.keys().copied())).unwrap();
-        assert_eq!(rules.0.lock().changes, requests + 1);
+        assert_eq!(rules.0.lock().requested_changes, requests + 1);
         assert!(bench.answering().is_empty());
     });
 }
@@ -286,11 +286,19 @@ fn renewal_is_much_faster_than_the_renewal_interval() {
         bench.put(&filter, EGRESS, 180 * MS, ClockReading::now());
         let mut times: Vec<Duration> = (0..500)
             .map(|_| {
-                let (began, now) = (Instant::now(), ClockReading::now());
+                let began = Instant::now();
+                let now = ClockReading::now();
                 let lease = Lease { since: 0, until: now.boot + 180 * MS, epoch: 1 };
                 let terms = Terms::from([(0, lease), (1, lease)]);
                 let mut batch = Batch::new();
-                rules::terms(&mut batch, "test", &bench.spec, &terms, FenceHook::Egress, now);
+                rules::write_deadlines(
+                    &mut batch,
+                    "test",
+                    &bench.spec,
+                    &terms,
+                    FenceHook::Egress,
+                    now,
+                );
                 filter.change(batch).unwrap();
                 began.elapsed()
             })

@@ -37,8 +37,11 @@ impl TunnelFence {
     ) -> impl FnOnce() -> io::Result<()> + use<> {
         let ports: BTreeMap<_, _> =
             ports.iter().map(|(vip, port)| (*vip, u32::from(*port))).collect();
-        for (_, port) in self.ports.iter().filter(|(vip, port)| ports.get(vip) != Some(port)) {
-            self.nft_fence.0.lock().terms.remove(port);
+        // A tunnel's lease index is its listen port.
+        for (vip, old_port) in &self.ports {
+            if ports.get(vip) != Some(old_port) {
+                self.nft_fence.0.lock().terms.remove(old_port);
+            }
         }
         self.ports.clone_from(&ports);
 

@@ -9,9 +9,11 @@ use std::net::{IpAddr, SocketAddr};
 use crate::linux::netfilter::{Filter, NetfilterError};
 use crate::plan::DataPlane;
 
-/// The VIPs that were balanced at the last reconciliation.
 #[derive(Default)]
-pub(crate) struct Untranslated(BTreeSet<IpAddr>);
+pub(crate) struct Untranslated {
+    /// The VIPs that were balanced at the last reconciliation.
+    balanced_vips: BTreeSet<IpAddr>,
+}
 
 impl Untranslated {
     /// Deletes unreplied conntrack entries without NAT for newly balanced VIPs.
@@ -25,7 +27,7 @@ impl Untranslated {
                 continue;
             }
             balanced.insert(address);
-            if !self.0.contains(&address) {
+            if !self.balanced_vips.contains(&address) {
                 new_ports.insert((SocketAddr::new(address, port), protocol as u8));
             }
         }
@@ -38,7 +40,7 @@ impl Untranslated {
             })?;
         }
 
-        self.0 = balanced;
+        self.balanced_vips = balanced;
         Ok(())
     }
 }

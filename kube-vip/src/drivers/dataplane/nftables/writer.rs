@@ -13,14 +13,24 @@ pub(super) struct Writer {
     name: String,
     /// The name of the load balancing tables.
     balance: String,
-    /// The inputs and options of the installed fence.
-    pub built: Option<(FenceSpec, FenceOptions)>,
+    pub installed: Option<InstalledFence>,
     /// The inputs of the installed load balancing rules.
     balanced: Option<Arc<BalancerSpec>>,
-    /// The load balancing rules that the kernel rejected, with the error.
-    pub refused: Option<(Arc<BalancerSpec>, String)>,
+    pub rejected: Option<RejectedBalancer>,
     /// Looked for once, because that delays the renewal of leases.
     missing_modules: OnceCell<Vec<&'static str>>,
+}
+
+/// The inputs and options of the fence that the kernel has.
+pub(super) struct InstalledFence {
+    spec: FenceSpec,
+    pub options: FenceOptions,
+}
+
+/// Load balancing rules that the kernel has rejected.
+pub(super) struct RejectedBalancer {
+    spec: Arc<BalancerSpec>,
+    pub reason: String,
 }
 
 impl Writer {
@@ -29,18 +39,22 @@ impl Writer {
             filter: Filter::open()?,
             name: name(instance),
             balance: balance::name(instance),
-            built: None,
+            installed: None,
             balanced: None,
-            refused: None,
+            rejected: None,
             missing_modules: OnceCell::new(),
         })
     }
 
+    /// The options of the installed fence; `None` unless it was built from `spec`.
+    fn options_if_installed(&self, spec: &FenceSpec) -> Option<FenceOptions> {
+        let installed = self.installed.as_ref()?;
+        (installed.spec == *spec).then_some(installed.options)
+    }
+
     /// Ends the leases, which are sorted, without rewriting the others. Returns whether that worked.
     pub(super) fn end(&self, spec: &FenceSpec, leases: &[u32]) -> bool {
-        let Some((_, options)) = self.built.as_ref().filter(|(built, _)| built == spec) else {
-            return false;
-        };
+        let Some(options) = self.options_if_installed(spec) else { return false };
 
         let mut batch = Batch::new();
         for part in rules::parts(&self.name, spec, options.fence_hook) {
@@ -53,12 +67,12 @@ impl Writer {
             }
         }
 
-        let has_any = spec.vips.values().any(|lease| leases.binary_search(lease).is_ok());
-        has_any && self.filter.change(batch).is_ok()
+        let affects_any_vip = spec.vips.values().any(|lease| leases.binary_search(lease).is_ok());
+        affects_any_vip && self.filter.change(batch).is_ok()
     }
 
     /// Writes the fence and the load balancing rules. Only a failure of the fence is an error. Rejected balancing rules
-    /// are recorded in `refused`, and not tried again until that is cleared.
+    /// are recorded in `rejected`, and not tried again until that is cleared.
     pub(super) fn write(
         &mut self,
         spec: &FenceSpec,
@@ -66,15 +80,13 @@ impl Writer {
         terms: &Terms,
     ) -> Result<(), NetfilterError> {
         let now = ClockReading::now();
-        let refused = self.refused.as_ref().map(|(refused, _)| refused);
-        let balanced = balanced.filter(|balanced| refused != Some(balanced));
+        let rejected = self.rejected.as_ref().map(|rejected| &rejected.spec);
+        let balanced = if balanced == rejected { None } else { balanced };
 
         // An unchanged fence needs only new deadlines. If that fails, its tables are rebuilt below.
-        if let Some((built, options)) = &self.built
-            && built == spec
-        {
+        if let Some(options) = self.options_if_installed(spec) {
             let mut batch = Batch::new();
-            rules::terms(&mut batch, &self.name, spec, terms, options.fence_hook, now);
+            rules::write_deadlines(&mut batch, &self.name, spec, terms, options.fence_hook, now);
             self.add_balancer(&mut batch, spec, balanced, terms, now);
             if self.filter.change(batch).is_ok() {
                 self.balanced = balanced.cloned();
@@ -91,7 +103,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the load balancing rules alone, and records them in `balanced`, or in `refused` if that fails.
+    /// Writes the load balancing rules alone, and records them in `balanced`, or in `rejected` if that fails.
     fn replace_balancer(
         &mut self,
         spec: &FenceSpec,
@@ -108,7 +120,10 @@ impl Writer {
         }
         match result {
             Ok(()) => self.balanced = Some(Arc::clone(wanted)),
-            Err(error) => self.refused = Some((Arc::clone(wanted), self.explain(&error))),
+            Err(error) => {
+                let reason = self.explain(&error);
+                self.rejected = Some(RejectedBalancer { spec: Arc::clone(wanted), reason });
+            }
         }
     }
 
@@ -159,22 +174,14 @@ impl Writer {
         now: ClockReading,
     ) -> Result<(), NetfilterError> {
         // Try the known options first: the tables may merely have been removed by `nft flush ruleset`.
-        let known = self.built.take().map(|(_, options)| options);
-        let hooks = if is_hook_forced("output") {
-            &[FenceHook::Output][..]
-        } else {
-            &[FenceHook::Egress, FenceHook::Output]
-        };
-        let all = hooks.iter().flat_map(|fence_hook| {
-            [true, false].map(|owned| FenceOptions { fence_hook: *fence_hook, owned })
-        });
+        let known = self.installed.take().map(|installed| installed.options);
 
         let mut first_error = None;
-        for options in known.into_iter().chain(all) {
+        for options in known.into_iter().chain(options_by_preference()) {
             let batch = rules::replace_all(&self.name, spec, terms, options, now);
             match self.filter.change(batch) {
                 Ok(()) => {
-                    self.built = Some((spec.clone(), options));
+                    self.installed = Some(InstalledFence { spec: spec.clone(), options });
                     return Ok(());
                 }
                 Err(error) => {
@@ -196,15 +203,15 @@ impl Writer {
     ) {
         let Some(wanted) = balanced else { return };
         let is_unchanged = self.balanced.as_ref() == Some(wanted);
-        let owned = self.built.as_ref().is_some_and(|(_, options)| options.owned);
+        let owned = self.installed.as_ref().is_some_and(|installed| installed.options.owned);
 
-        let guard = guard::name(&self.name);
+        let guard_table = guard::name(&self.name);
         let has_same_guard =
             self.balanced.as_ref().is_some_and(|old| is_unchanged || old.guard == wanted.guard);
         if !has_same_guard {
-            wanted.guard.write(batch, &guard, owned);
+            wanted.guard.write(batch, &guard_table, owned);
         }
-        wanted.guard.refresh(batch, &guard, spec.lifetime);
+        wanted.guard.refresh(batch, &guard_table, spec.lifetime);
 
         let spec = &wanted.restrict(spec);
         if wanted.is_empty() {
@@ -219,7 +226,19 @@ impl Writer {
     }
 
     pub(super) fn remove(&mut self) -> Result<(), NetfilterError> {
-        self.built = None;
+        self.installed = None;
         remove(&self.filter, &self.name, &self.balance).map(drop)
     }
+}
+
+/// The fence options to try, best first.
+fn options_by_preference() -> impl Iterator<Item = FenceOptions> {
+    let hooks: &[FenceHook] = if is_hook_forced("output") {
+        &[FenceHook::Output]
+    } else {
+        &[FenceHook::Egress, FenceHook::Output]
+    };
+    hooks.iter().flat_map(|&fence_hook| {
+        [FenceOptions { fence_hook, owned: true }, FenceOptions { fence_hook, owned: false }]
+    })
 }

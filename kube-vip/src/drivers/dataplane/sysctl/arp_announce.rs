@@ -50,7 +50,8 @@ mod tests {
     fn arp_announce_is_set_only_with_several_uplinks_and_restored() {
         in_namespace(|| async {
             let _peers = [Peer::new("up0", "far0"), Peer::new("up1", "far1")];
-            let (dir, uplinks) = (TempDir::new(), ["up0", "up1"].map(str::to_owned));
+            let dir = TempDir::new();
+            let uplinks = ["up0", "up1"].map(str::to_owned);
             let values = || {
                 ["up0", "up1"]
                     .map(|it| read(&Path::new(IPV4).join(it).join("arp_announce")).unwrap())

@@ -84,15 +84,19 @@ fn ra_route_at_risk(routes: &str, accept_ra: impl Fn(&str) -> Option<String>) ->
     /// `RTF_DEFAULT` and `RTF_ADDRCONF`.
     const LEARNT: u32 = 0x0001_0000 | 0x0004_0000;
 
-    routes.lines().find_map(|line| {
-        // Field 1 is the prefix length, field 8 the flags, and field 9 the interface.
+    for line in routes.lines() {
         let fields: Vec<_> = line.split_whitespace().collect();
-        let flags = fields.get(8).and_then(|flags| u32::from_str_radix(flags, 16).ok())?;
-        let interface = *fields.get(9)?;
-        let is_default_route = fields.get(1) == Some(&"00");
-        let is_learnt = is_default_route && flags & LEARNT != 0;
-        (is_learnt && accept_ra(interface).as_deref() != Some("2")).then_some(interface)
-    })
+        let [_, prefix_length, _, _, _, _, _, _, flags, interface, ..] = fields[..] else {
+            continue;
+        };
+        let Ok(flags) = u32::from_str_radix(flags, 16) else { continue };
+
+        let is_learnt_default = prefix_length == "00" && flags & LEARNT != 0;
+        if is_learnt_default && accept_ra(interface).as_deref() != Some("2") {
+            return Some(interface);
+        }
+    }
+    None
 }
 
 #[cfg(test)]
@@ -111,7 +115,8 @@ mod tests {
         in_namespace(|| async {
             let _peer = Peer::new("up0", "far0");
             sysctl("net/ipv4/ip_forward", "0");
-            let (dir, uplinks) = (TempDir::new(), ["up0".to_owned()]);
+            let dir = TempDir::new();
+            let uplinks = ["up0".to_owned()];
             let mut first = Sysctls::new(dir.path(), "a");
             assert_eq!(
                 first.enable_forwarding([true, true], &uplinks.each_ref()),
@@ -137,7 +142,8 @@ mod tests {
         in_namespace(|| async {
             let _peer = Peer::new("up0", "far0");
             sysctl("net/ipv4/ip_forward", "1");
-            let (dir, uplinks) = (TempDir::new(), ["up0".to_owned()]);
+            let dir = TempDir::new();
+            let uplinks = ["up0".to_owned()];
             let mut parameters = Sysctls::new(dir.path(), "a");
             assert_eq!(
                 parameters.enable_forwarding([true, false], &uplinks.each_ref()),

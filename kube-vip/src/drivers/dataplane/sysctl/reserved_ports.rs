@@ -56,7 +56,8 @@ impl PortReservation {
         // Save first, so that the ports can be released after a crash.
         let earlier = self.added();
         let added = Ports::matching(|port| {
-            earlier.contains(port) || (overlap.contains(port) && !reserved.contains(port))
+            let is_new = overlap.contains(port) && !reserved.contains(port);
+            earlier.contains(port) || is_new
         });
         if added != earlier
             && let Err(error) = self.file.write(&added.to_string())
@@ -64,9 +65,8 @@ impl PortReservation {
             warn!(%error, "failed to save the reserved NAT ports; they will not be released");
         }
 
-        set_reserved_ports(&Ports::matching(|port| {
-            reserved.contains(port) || overlap.contains(port)
-        }))?;
+        let extended = Ports::matching(|port| reserved.contains(port) || overlap.contains(port));
+        set_reserved_ports(&extended)?;
         info!(sysctl = SYSCTL, ports = %added, "reserved ports for NAT");
         Ok(())
     }

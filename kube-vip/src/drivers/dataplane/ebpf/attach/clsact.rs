@@ -70,14 +70,16 @@ impl Filters {
         &self,
         program: &mut SchedClassifier,
     ) -> Result<SchedClassifierLink, ProgramError> {
-        match self.own().next() {
-            // No priority is earlier, but the newest filter within one leads. That filter needs the other handle.
-            Some(own) if own.priority == FIRST => self.add(program, FIRST, !own.handle),
-            Some(own) if self.order() == Order::First => {
-                self.add(program, own.priority - 1, self.tag)
-            }
-            _ => self.add(program, FIRST, self.tag),
+        let Some(own) = self.own().next() else { return self.add(program, FIRST, self.tag) };
+
+        if own.priority == FIRST {
+            // No priority is earlier, but the newest filter within one leads. It needs a handle of its own.
+            let other_handle = !own.handle;
+            return self.add(program, FIRST, other_handle);
         }
+
+        let priority = if self.order() == Order::First { own.priority - 1 } else { FIRST };
+        self.add(program, priority, self.tag)
     }
 
     /// Removes the instance's filters, and returns whether there were any.

@@ -93,13 +93,20 @@ pub struct Attachment {
     pub(crate) hook_reason: Option<String>,
     egress_error: Option<String>,
     order_error: Option<String>,
-    /// When our programs were last moved to the front, and how long the next move has to wait.
-    moved: Option<(Instant, Duration)>,
+    last_move: Option<MoveToFront>,
     /// When the driver last reset the link because of us.
     reset: Option<Instant>,
     xdp: Option<XdpLink>,
     tc_ingress: Option<TcLink>,
     tc_egress: Option<TcLink>,
+}
+
+/// A move of our programs to the front of their TC chains.
+#[derive(Clone, Copy)]
+struct MoveToFront {
+    at: Instant,
+    /// How long the next move has to wait.
+    backoff: Duration,
 }
 
 impl Attachment {
@@ -126,7 +133,7 @@ impl Attachment {
             hook_reason: None,
             egress_error: None,
             order_error: None,
-            moved: None,
+            last_move: None,
             reset: None,
             xdp: None,
             tc_ingress: None,
@@ -308,7 +315,7 @@ impl Attachment {
 
         if behind.is_empty() {
             self.order_error = None;
-        } else if self.moved.is_some_and(|(moved_at, backoff)| moved_at.elapsed() < backoff) {
+        } else if self.last_move.is_some_and(|last| last.at.elapsed() < last.backoff) {
             self.order_error
                 .get_or_insert_with(|| format!("{BEHIND}, and keeps taking that position"));
         } else {
@@ -325,11 +332,13 @@ impl Attachment {
     /// Doubles the backoff between moves, or resets it after a long time without one. Each move runs the verifier, and
     /// the other product may insist on being first too.
     fn delay_next_move(&mut self) {
-        let delay = match self.moved {
-            Some((at, delay)) if at.elapsed() < 2 * MAX_MOVE_DELAY => MAX_MOVE_DELAY.min(2 * delay),
+        let backoff = match self.last_move {
+            Some(last) if last.at.elapsed() < 2 * MAX_MOVE_DELAY => {
+                MAX_MOVE_DELAY.min(2 * last.backoff)
+            }
             _ => MIN_MOVE_DELAY,
         };
-        self.moved = Some((Instant::now(), delay));
+        self.last_move = Some(MoveToFront { at: Instant::now(), backoff });
     }
 
     /// Derives the public fields from the links.
@@ -438,11 +447,11 @@ fn carrier_down_count(device: &Path) -> Option<u64> {
 }
 
 /// Removes the clsact filters that a killed agent left on an interface, and returns whether there were any.
-pub(crate) fn detach_clsact(interface: &str, tag: u32) -> Result<bool, String> {
+pub(crate) fn detach_clsact(interface: &str, tag: u32) -> Result<bool> {
     let mut had_filters = false;
     for direction in [Direction::Ingress, Direction::Egress] {
-        let filters = Filters::read(interface, direction, tag).map_err(|error| chain(&error))?;
-        had_filters |= filters.remove().map_err(|error| chain(&error))?;
+        let filters = Filters::read(interface, direction, tag)?;
+        had_filters |= filters.remove()?;
     }
     Ok(had_filters)
 }

@@ -58,12 +58,11 @@ impl XdpLink {
 
     /// Joins the chain of the instance that occupies the hook, and takes on its mode.
     fn share(position: Option<ChainPosition>) -> Result<Self> {
-        let first_hook = match &position {
-            Some(position) => {
-                position.take().context("failed to chain behind another instance's program")?
-            }
-            None => None,
-        };
+        let mut first_hook = None;
+        if let Some(position) = &position {
+            first_hook =
+                position.join().context("failed to chain behind another instance's program")?;
+        }
 
         let mode = match first_hook {
             Some(XDP_NATIVE) => Ingress::Native,
@@ -102,7 +101,8 @@ pub(super) fn pinned_mode(target: &Target<'_>) -> Option<Ingress> {
 pub(super) fn detach_inherited(target: &Target<'_>) -> Result<()> {
     let Some(pins) = target.pins else { return Ok(()) };
 
-    // Closing the last descriptor detaches at once; removing a pin alone does so later.
+    // Hold the link open while its pin is removed. Closing the last descriptor then detaches at once, whereas removing
+    // a pin alone does so later.
     let pin = pinned_mode(target).map(|mode| pins.link(pin_name(mode), target.ifindex));
     let _link = pin.map(|pin| sys::open_pinned(&pin));
 

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use aya::programs::CgroupAttachMode;
 use aya::programs::links::{FdLink, PinnedLink};
 use kube_vip_common::client::PROGRAMS;
@@ -157,7 +158,7 @@ impl Attached {
                 Err(error) => {
                     attached.detach();
                     return Err(format!(
-                        "failed to attach {name} to {}: {error}",
+                        "failed to attach {name} to {}: {error:#}",
                         cgroup.display()
                     ));
                 }
@@ -184,33 +185,31 @@ fn attach(
     name: &'static str,
     directory: &File,
     pin: Option<&Path>,
-) -> Result<CgroupLink, String> {
-    let program = object.socket(name).map_err(|error| chain(&error))?;
+) -> anyhow::Result<CgroupLink> {
+    let program = object.socket(name)?;
 
     if let Some(pin) = pin
         && pin.exists()
     {
-        let fd = program.fd().map_err(|error| chain(&error))?;
-        let Err(error) = update_link(pin, fd.as_fd()) else {
-            let link = PinnedLink::from_pin(pin).map_err(|error| chain(&error))?;
-            return Ok(CgroupLink::Pinned(link));
-        };
-
-        // The cgroup it was attached to is gone.
-        info!(program = name, error = %chain(&error), "replacing a stale cgroup link");
-        std::fs::remove_file(pin).map_err(|error| error.to_string())?;
+        match update_link(pin, program.fd()?.as_fd()) {
+            Ok(()) => return Ok(CgroupLink::Pinned(PinnedLink::from_pin(pin)?)),
+            // The cgroup it was attached to is gone.
+            Err(error) => {
+                info!(program = name, error = %chain(&error), "replacing a stale cgroup link");
+                std::fs::remove_file(pin)?;
+            }
+        }
     }
 
     // `Single` sets no flag. Links always allow multiple programs, and the kernel rejects any flag with `EINVAL`
     // (kernel/bpf/cgroup.c, `cgroup_bpf_link_attach`).
     let id = program
         .attach(directory, CgroupAttachMode::Single)
-        .map_err(|error| format!("{}{}", chain(&error), hint(&error)))?;
-    let link = program.take_link(id).map_err(|error| chain(&error))?;
-    let link = FdLink::try_from(link).map_err(|error| chain(&error))?;
+        .map_err(|error| anyhow!("{}{}", chain(&error), hint(&error)))?;
+    let link = FdLink::try_from(program.take_link(id)?)?;
 
     match pin {
-        Some(pin) => link.pin(pin).map(CgroupLink::Pinned).map_err(|error| chain(&error)),
+        Some(pin) => Ok(CgroupLink::Pinned(link.pin(pin)?)),
         None => Ok(CgroupLink::Open(link)),
     }
 }

@@ -160,12 +160,12 @@ impl Live {
         Ok(table.entry(slot as usize).map(|entry| entry.slot))
     }
 
-    /// Reads the backend in a slot of frontend `id`. `table` is the kernel's map id.
-    fn backend(&self, id: u32, table: u32, slot: u32) -> Result<Option<SocketAddr>, SysError> {
+    /// Reads the backend in a slot of frontend `id`, whose table is the kernel's map `map_id`.
+    fn backend(&self, id: u32, map_id: u32, slot: u32) -> Result<Option<SocketAddr>, SysError> {
         let what = "a table";
-        let table = match self.tables.get(id, table) {
+        let table = match self.tables.get(id, map_id) {
             Some(pinned) => pinned,
-            None => sys::map_by_id(table).map_err(|source| SysError {
+            None => sys::map_by_id(map_id).map_err(|source| SysError {
                 call: "BPF_MAP_GET_FD_BY_ID",
                 what,
                 source,
@@ -173,9 +173,12 @@ impl Live {
         };
 
         // The header is the first line.
-        let line: Option<Words> = sys::lookup(table.as_fd(), what, &(1 + slot / SLOTS_PER_LINE))?;
+        let line_index = 1 + slot / SLOTS_PER_LINE;
+        let line: Option<Words> = sys::lookup(table.as_fd(), what, &line_index)?;
         let Some(line) = line else { return Ok(None) };
-        self.backend_in(Slot::from_bits(line[(slot % SLOTS_PER_LINE) as usize]))
+
+        let word = line[(slot % SLOTS_PER_LINE) as usize];
+        self.backend_in(Slot::from_bits(word))
     }
 
     fn backend_in(&self, slot: Slot) -> Result<Option<SocketAddr>, SysError> {

@@ -118,7 +118,7 @@ impl DryRun {
         Self::load(&directory.unwrap_or_else(|| Pins::all().join(instance)), ipv6)
     }
 
-    /// As [`beside`](Self::beside), for the live maps pinned in `place`.
+    /// As [`beside`](Self::beside), for the live maps pinned in `directory`.
     pub fn load(directory: &Path, ipv6: bool) -> Result<Self, DryRunError> {
         let mut programs = load_copy(directory, ipv6)?;
         check_same_program(&mut programs, directory)?;

@@ -82,22 +82,23 @@ impl Census {
         let usable = usable.unwrap_or(u32::MAX);
 
         // The kernel evicts silently. In a full table, the established flows that have vanished count as evicted.
-        let mut evicted = 0;
-        if tally.total() > usable {
-            evicted = roll.count_missing(present);
-        }
+        let is_full = tally.total() > usable;
+        let mut evicted = if is_full { roll.count_missing(present) } else { 0 };
 
         // The least valuable and oldest come first. The fingerprint keeps the two records of a NAT flow together.
         candidates
             .sort_unstable_by_key(|record| (record.class, record.last_used, record.fingerprint));
         let mut established = connections;
         for Candidate { class, fingerprint, key, value, .. } in candidates {
-            // The flow may have been used or replaced since the survey.
+            let is_session = class == Class::Session;
+            // A flow stays if it has been used or replaced since the survey.
             if tally.must_remove(class, usable) && subject.table().lookup(&key)? == Some(value) {
                 subject.remove(&key, &value)?;
                 tally.remove(class);
-                evicted += u64::from(class == Class::Session);
-            } else if class == Class::Session {
+                if is_session {
+                    evicted += 1;
+                }
+            } else if is_session {
                 established.push(fingerprint);
             }
         }
@@ -137,7 +138,8 @@ impl Census {
                 }
 
                 survey.tally.add(class);
-                if !has_full_size && class != Class::Expired {
+                let is_listed = has_full_size || class == Class::Expired;
+                if !is_listed {
                     continue;
                 }
 

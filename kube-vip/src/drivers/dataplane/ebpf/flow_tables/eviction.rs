@@ -57,7 +57,11 @@ impl Tally {
             Class::Reset | Class::Brief | Class::Opening => unestablished > room / 2,
             // Clients that reuse their ports look like sessions, and must not displace connections. But connections
             // whose ends have vanished can fill a table, and must not displace all sessions.
-            Class::Session => room < usable / 8 && self.0[Class::Session as usize] > usable / 4,
+            Class::Session => {
+                let is_nearly_full = room < usable / 8;
+                let sessions = self.0[Class::Session as usize];
+                is_nearly_full && sessions > usable / 4
+            }
             Class::Connection => false,
         }
     }

@@ -62,14 +62,15 @@ impl Timeouts {
             self.open
         };
 
-        let step = timeout.div_ceil(STEPS_PER_TIMEOUT).max(1);
-        let passed = (interval.to / step).saturating_sub(interval.from / step);
-        let steps = match steps(flags) {
-            // The record has had a segment at an unknown time in the interval, so it is only marked.
-            0 => passed.min(1),
-            steps => steps.saturating_add(passed).min(TIMED_OUT),
+        let step_seconds = timeout.div_ceil(STEPS_PER_TIMEOUT).max(1);
+        let passed_steps =
+            (interval.to / step_seconds).saturating_sub(interval.from / step_seconds);
+        let idle_steps = match steps(flags) {
+            // The record has had a segment at an unknown time in the interval, so it gets one step at most.
+            0 => passed_steps.min(1),
+            counted => counted.saturating_add(passed_steps).min(TIMED_OUT),
         };
-        (flags & !IDLE_STEPS) | ((steps as u16) << SHIFT)
+        (flags & !IDLE_STEPS) | ((idle_steps as u16) << SHIFT)
     }
 }
 

@@ -288,22 +288,22 @@ impl FlowTables {
         let usable = has_full_size.then(|| sizes::usable(tables[0].max_entries()));
         // The census may miss the flows that begin while it runs.
         let count_before_census = self.new_flows(group)?.count;
-        let stored = self.count(group, usable, load)?;
+        let stored = self.sweep_and_count(group, usable, load)?;
 
         let demand = Demand {
             stored: stored.saturating_add(incoming),
-            recent: self.recent_flows(group, load)?.saturating_add(incoming),
+            recent: self.update_recent_flows(group, load)?.saturating_add(incoming),
         };
         let growing = self.tables_to_grow(group, demand, &limits);
 
-        // The budget is renewed as soon as the new maps take flows, before the slow copy. A resize that has begun must
-        // finish even after an error.
+        // The budget is renewed as soon as the new maps take flows, before the slow copy.
         let pins = pins.as_deref();
         let started = concurrently(&growing, |(table, size)| table.begin_resize(*size, pins));
-        let granted =
-            started.and_then(|()| self.grant(group, &limits, count_before_census, demand));
+        let renewed =
+            started.and_then(|()| self.renew_budget(group, &limits, count_before_census, demand));
+        // A resize that has begun must finish even after an error.
         concurrently(&growing, |(table, _)| table.finish_resize(pins))?;
-        granted?;
+        renewed?;
 
         if demand.total() > 0
             && let Some((table, entries)) = growing.first()
@@ -349,7 +349,12 @@ impl FlowTables {
     }
 
     /// Takes a group's [census](Census::take), and returns the number of flows that remain.
-    fn count(&self, group: Group, usable: Option<u32>, load: &mut Load) -> Result<u32, SysError> {
+    fn sweep_and_count(
+        &self,
+        group: Group,
+        usable: Option<u32>,
+        load: &mut Load,
+    ) -> Result<u32, SysError> {
         let roll = &mut load.roll;
         let count = match group {
             Group::Flows4 => self.count_flows::<V4>(usable, load)?,
@@ -358,6 +363,7 @@ impl FlowTables {
             Group::Nat6 => self.census.take(&NatFlows::<V6>::new(self)?, usable, roll)?,
             Group::Strays4 => self.count_strays::<V4>()?,
             Group::Strays6 => self.count_strays::<V6>()?,
+            // These groups have no census. Only `CLIENTS` is counted, and only while it can grow.
             Group::Clients if usable.is_none() => return self.of(group)[0].current().count(),
             Group::Clients | Group::Rates | Group::Fragments => return Ok(0),
         };
@@ -384,8 +390,9 @@ impl FlowTables {
 
         // Flows that began during the census have reply records too, and the budget has counted them.
         let begun = self.new_flows(V::FLOWS)?.beyond(count_before_census).unwrap_or(0);
-        let replies = flows.sweep_replies(count.stored.saturating_add(begun))?;
-        Ok(Count { stored: count.stored.max(replies.saturating_sub(begun)), ..count })
+        let all_replies = flows.sweep_replies(count.stored.saturating_add(begun))?;
+        let earlier_replies = all_replies.saturating_sub(begun);
+        Ok(Count { stored: count.stored.max(earlier_replies), ..count })
     }
 
     /// Adds the time since the `CLOCK` second `counted_until` to the idle time of connections, and advances that
@@ -443,16 +450,17 @@ impl FlowTables {
 
     /// Adds the flows since the last check to `load`, and returns how many began recently; `u32::MAX` if they have
     /// exhausted the budget.
-    fn recent_flows(&self, group: Group, load: &mut Load) -> Result<u32, SysError> {
+    fn update_recent_flows(&self, group: Group, load: &mut Load) -> Result<u32, SysError> {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
-        let new = self.new_flows(group)?;
+        let counter = self.new_flows(group)?;
 
-        let previous_count = load.counted.replace(new.count);
-        let begun = previous_count.and_then(|count| new.beyond(count));
-        let recent = load.recent.add(begun.unwrap_or(0), Instant::now());
+        let count_at_last_check = load.counted.replace(counter.count);
+        let begun = count_at_last_check.and_then(|count| counter.beyond(count)).unwrap_or(0);
+        let recent = load.recent.add(begun, Instant::now());
 
-        let is_exhausted = budget.is_limited != 0 && new.beyond(budget.limit).is_some();
+        let has_reached_limit = counter.beyond(budget.limit).is_some();
+        let is_exhausted = budget.is_limited != 0 && has_reached_limit;
         Ok(if is_exhausted { u32::MAX } else { recent })
     }
 
@@ -462,41 +470,39 @@ impl FlowTables {
 
     /// Renews a group's budget, which is the number of flows that may begin before the next check.
     /// `count_before_census` is a [`NewFlows::count`].
-    fn grant(
+    fn renew_budget(
         &self,
         group: Group,
         limits: &Limits,
         count_before_census: u32,
         demand: Demand,
     ) -> Result<(), SysError> {
-        let growable = self.of(group).iter().filter(|table| can_grow(group, table, limits));
         let mut loads = Vec::new();
-        // Once the half-open table is complete, a flood has nothing left to enlarge.
-        let mut counting_mode = if matches!(group, Group::Flows4 | Group::Flows6) {
-            COUNTS_CONFIRMED
-        } else {
-            COUNTS_NEW
-        };
-
-        for table in growable {
-            loads.push((table.capacity(), demand.of(group, table.spec, table.capacity())));
-            if sizes::is_half_open(group, table.spec) {
-                counting_mode = COUNTS_NEW;
+        let mut half_open_can_grow = false;
+        for table in self.of(group) {
+            if can_grow(group, table, limits) {
+                loads.push((table.capacity(), demand.of(group, table.spec, table.capacity())));
+                half_open_can_grow |= sizes::is_half_open(group, table.spec);
             }
         }
 
         // The growable table with the least room sets the budget.
-        match loads.into_iter().min_by_key(|&(capacity, flows)| remaining_room(capacity, flows)) {
-            Some((capacity, flows)) => {
-                self.grant_until_growth(group, capacity, flows, counting_mode)
-            }
-            None => self.grant_until_sweep(group, count_before_census, demand.stored),
-        }
+        let fullest =
+            loads.into_iter().min_by_key(|&(capacity, flows)| remaining_room(capacity, flows));
+        let Some((capacity, flows)) = fullest else {
+            return self.renew_budget_until_sweep(group, count_before_census, demand.stored);
+        };
+
+        // Once the half-open table has its full size, a flood has nothing left to enlarge.
+        let has_half_open_table = matches!(group, Group::Flows4 | Group::Flows6);
+        let counting_mode =
+            if has_half_open_table && !half_open_can_grow { COUNTS_CONFIRMED } else { COUNTS_NEW };
+        self.renew_budget_until_growth(group, capacity, flows, counting_mode)
     }
 
     /// Renews the budget of a group that holds `flows` and can grow beyond `capacity`. `counting_mode` is a
     /// [`Budget::is_limited`].
-    fn grant_until_growth(
+    fn renew_budget_until_growth(
         &self,
         group: Group,
         capacity: u32,
@@ -518,7 +524,12 @@ impl FlowTables {
     }
 
     /// Renews the budget of a group that has its full size. It held `flows` when [`NewFlows::count`] was `count`.
-    fn grant_until_sweep(&self, group: Group, count: u32, flows: u32) -> Result<(), SysError> {
+    fn renew_budget_until_sweep(
+        &self,
+        group: Group,
+        count: u32,
+        flows: u32,
+    ) -> Result<(), SysError> {
         /// More flows than begin between two checks, yet few enough for a comparison of wrapping counts.
         const UNREACHABLE: u32 = u32::MAX / 4;
 

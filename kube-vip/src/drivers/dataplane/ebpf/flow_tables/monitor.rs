@@ -47,6 +47,33 @@ impl Drop for Monitor {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wakeup {
+    Stopped,
+    /// The periodic check is due.
+    Due,
+    /// The programs have reported a low budget, or the wait was interrupted.
+    Early,
+}
+
+/// Waits until the pipe `stopped` is closed, the programs report a low budget, or it is `due`.
+fn wait(tables: &FlowTables, stopped: &PipeReader, due: Instant) -> Wakeup {
+    let mut sources =
+        [stopped.as_fd(), tables.low_budgets.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+    let remaining = due.saturating_duration_since(Instant::now());
+    let timeout = remaining.try_into().unwrap_or(PollTimeout::MAX);
+    let has_timed_out = poll(&mut sources, timeout) == Ok(0);
+
+    let is_stopped = sources[0].any() == Some(true);
+    if is_stopped {
+        Wakeup::Stopped
+    } else if has_timed_out || due <= Instant::now() {
+        Wakeup::Due
+    } else {
+        Wakeup::Early
+    }
+}
+
 /// Checks each group that `ring` reports, and all groups periodically, until the pipe `stopped` is closed.
 fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
     let mut due = Instant::now();
@@ -54,14 +81,8 @@ fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
 
     thread::scope(|scope| {
         loop {
-            let mut sources = [stopped.as_fd(), tables.low_budgets.as_fd()]
-                .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-            let remaining = due.saturating_duration_since(Instant::now());
-            let timeout = remaining.try_into().unwrap_or(PollTimeout::MAX);
-            let has_timed_out = poll(&mut sources, timeout) == Ok(0);
-            let is_due = has_timed_out || due <= Instant::now();
-            let is_stopped = sources[0].any() == Some(true);
-            if is_stopped {
+            let wakeup = wait(tables, stopped, due);
+            if wakeup == Wakeup::Stopped {
                 return;
             }
 
@@ -76,7 +97,7 @@ fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
                 }
             }
 
-            if is_due {
+            if wakeup == Wakeup::Due {
                 let (_, cost) = timed(|| Group::ALL.map(|group| tables.check(group, 0)));
 
                 // A check that has emptied a table says nothing about the cost of the next.

@@ -52,7 +52,7 @@ impl FlowTables {
         flows: u32,
         lull: &mut Option<Lull>,
     ) -> Result<bool, SysError> {
-        if self.too_large(group, flows).is_empty() {
+        if self.oversized_tables(group, flows).is_empty() {
             *lull = None;
             return Ok(false);
         }
@@ -71,21 +71,23 @@ impl FlowTables {
 
     /// Shrinks the tables that are too large for `flows`, unless a new burst has filled them meanwhile.
     fn shrink(&self, group: Group, flows: u32) -> Result<(), SysError> {
-        let shrinking = self.too_large(group, flows);
+        let shrinking = self.oversized_tables(group, flows);
         let capacities = shrinking.iter().map(|(table, size)| size / table.spec.entries_per_flow);
         let Some(capacity) = capacities.min() else { return Ok(()) };
 
         // From here on, no more flows begin than the smaller maps can take. A burst may have come just before.
-        let expected = sizes::max_load(capacity);
-        self.grant_until_growth(group, capacity, expected, COUNTS_NEW)?;
-        if self.fullest(group)? > expected {
+        let max_load = sizes::max_load(capacity);
+        self.renew_budget_until_growth(group, capacity, max_load, COUNTS_NEW)?;
+        if self.fullest(group)? > max_load {
             return Ok(());
         }
 
         let pins = lock(&self.pins).clone();
         concurrently(&shrinking, |(table, size)| {
             let begun = table.begin_resize(*size, pins.as_deref());
-            table.finish_resize(pins.as_deref()).and(begun)
+            // A resize that has begun must finish even after an error.
+            let finished = table.finish_resize(pins.as_deref());
+            finished.and(begun)
         })?;
 
         let (table, entries) = shrinking[0];
@@ -94,14 +96,14 @@ impl FlowTables {
     }
 
     /// The tables that could be smaller, each with that size.
-    fn too_large(&self, group: Group, flows: u32) -> Vec<(&FlowTable, u32)> {
+    fn oversized_tables(&self, group: Group, flows: u32) -> Vec<(&FlowTable, u32)> {
         let limits = lock(&self.limits);
         let mut tables = Vec::new();
         for table in self.of(group) {
-            let size = sizes::entries(group, table.spec, &limits, flows.saturating_mul(HEADROOM));
-            let limit = sizes::entries(group, table.spec, &limits, u32::MAX);
-            if size < table.max_entries().min(limit) {
-                tables.push((table, size));
+            let needed = sizes::entries(group, table.spec, &limits, flows.saturating_mul(HEADROOM));
+            let full_size = sizes::entries(group, table.spec, &limits, u32::MAX);
+            if needed < table.max_entries().min(full_size) {
+                tables.push((table, needed));
             }
         }
         tables

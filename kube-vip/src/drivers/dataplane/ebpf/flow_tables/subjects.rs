@@ -172,12 +172,14 @@ impl<V: Version> Subject for NatFlows<'_, V> {
             flow = Flow { client: direction.destination, vip: direction.source, ..flow };
         }
 
+        let idle_seconds = self.now - last_used;
         let is_established = state & nat::ESTABLISHED != 0;
+        let is_connection = !flow.is_udp();
         let class = if nat::has_ended(state) {
-            ended(state & FINS == FINS, self.now - last_used)
-        } else if is_established && !flow.is_udp() && self.now - last_used <= CONNTRACK_TIMEOUT {
+            ended(state & FINS == FINS, idle_seconds)
+        } else if is_established && is_connection && idle_seconds <= CONNTRACK_TIMEOUT {
             Class::Connection
-        } else if nat::is_idle(last_used, self.now, state, !flow.is_udp()) {
+        } else if nat::is_idle(last_used, self.now, state, is_connection) {
             // Not expired, because a replica's timestamp lags behind the owner's.
             Class::Closed
         } else if is_established {

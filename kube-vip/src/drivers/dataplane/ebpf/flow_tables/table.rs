@@ -203,7 +203,8 @@ impl FlowTable {
             keys.chunks(key_size).try_for_each(|key| copy(key, &previous, &current))
         })?;
 
-        // A program may have missed an entry in the current map, and be about to try the previous one.
+        // A program may have missed an entry in the current map, and be about to try the previous one. Rewriting a
+        // slot waits for the running programs.
         self.set_slots([CURRENT], [&current])?;
 
         if let Some(pins) = pins {
@@ -248,8 +249,13 @@ fn copy(key: &[u8], from: &RawMap, to: &RawMap) -> Result<(), SysError> {
     }
 
     let latest = from.get(key)?;
-    // The copy stands if the old entry is unchanged, or if the programs have already changed the copy.
-    if latest.as_ref() == Some(&value) || to.get(key)? != Some(value) {
+    let is_original_unchanged = latest.as_ref() == Some(&value);
+    if is_original_unchanged {
+        return Ok(());
+    }
+    // A change that the programs have made to the copy takes precedence.
+    let has_copy_changed = to.get(key)? != Some(value);
+    if has_copy_changed {
         return Ok(());
     }
 

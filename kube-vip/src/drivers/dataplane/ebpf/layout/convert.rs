@@ -13,10 +13,17 @@ pub(crate) struct Conversion {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Part {
-    /// The source offset, destination offset and length of each field.
-    moves: Vec<(usize, usize, usize)>,
+    moves: Vec<FieldMove>,
     old_size: usize,
     new_size: usize,
+}
+
+/// A field's offsets in the old and the new layout, and its length.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FieldMove {
+    from: usize,
+    to: usize,
+    length: usize,
 }
 
 /// An incompatibility between two layouts.
@@ -59,6 +66,7 @@ impl Conversion {
 }
 
 impl Part {
+    /// Plans a move for each field that both layouts have.
     fn new(
         old: &[Field],
         old_size: usize,
@@ -75,7 +83,7 @@ impl Part {
                 return Err(ConversionError::Outside(field.name.clone()));
             }
 
-            moves.push((before.at, field.at, field.size));
+            moves.push(FieldMove { from: before.at, to: field.at, length: field.size });
         }
         Ok(Self { moves, old_size, new_size })
     }
@@ -86,7 +94,7 @@ impl Part {
         let destinations = converted.chunks_exact_mut(self.new_size);
 
         for (source, destination) in sources.zip(destinations) {
-            for &(from, to, length) in &self.moves {
+            for &FieldMove { from, to, length } in &self.moves {
                 destination[to..to + length].copy_from_slice(&source[from..from + length]);
             }
         }
@@ -137,10 +145,12 @@ mod tests {
 
     fn conversion(old: Described<'_>, new: Described<'_>) -> Result<Conversion, ConversionError> {
         let elements = |(key, value): Described<'_>| {
-            let ((key, a), (value, b)) = (fields(key), fields(value));
-            (Elements { key, value }, [a, b])
+            let (key, key_size) = fields(key);
+            let (value, value_size) = fields(value);
+            (Elements { key, value }, [key_size, value_size])
         };
-        let ((old, from), (new, to)) = (elements(old), elements(new));
+        let (old, from) = elements(old);
+        let (new, to) = elements(new);
         Conversion::new((&old, from), (&new, to))
     }
 
@@ -187,7 +197,8 @@ mod tests {
             let mut at = 0;
             let field = |(n, gap): (usize, usize)| {
                 // A field has the same size in every layout.
-                let (size, start) = (n % 4 + 1, at + gap);
+                let size = n % 4 + 1;
+                let start = at + gap;
                 at = start + size;
                 Field { name: format!("f{n}"), at: start, size }
             };
@@ -204,7 +215,8 @@ mod tests {
             content in proptest::collection::vec(any::<u8>(), 200),
         ) {
             let elements = |value: &Vec<Field>| Elements { key: key.clone(), value: value.clone() };
-            let (a, b) = (elements(&old), elements(&new));
+            let a = elements(&old);
+            let b = elements(&new);
             let there = Conversion::new((&a, [key_size, from]), (&b, [key_size, to])).unwrap();
             let back = Conversion::new((&b, [key_size, to]), (&a, [key_size, from])).unwrap();
             let content = &content[..200 / from * from];

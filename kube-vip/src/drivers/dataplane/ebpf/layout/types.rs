@@ -21,9 +21,9 @@ enum Type {
 /// A member of a struct or union.
 struct Member {
     name: u32,
-    of: u32,
-    /// The offset in bytes.
-    at: usize,
+    type_id: u32,
+    /// In bytes.
+    offset: usize,
 }
 
 impl Type {
@@ -51,14 +51,14 @@ impl Member {
         // `struct btf_member`: a name, a type and an offset in bits.
         let start = record.data + 12 * index;
         let name = btf.word(start)?;
-        let of = btf.word(start + 4)?;
+        let type_id = btf.word(start + 4)?;
         let mut bits = btf.word(start + 8)?;
 
         // With `kind_flag`, the high byte is a bitfield's width. The maps have no bitfields.
         if record.kind_flag {
             bits &= 0x00ff_ffff;
         }
-        Some(Self { name, of, at: bits as usize / 8 })
+        Some(Self { name, type_id, offset: bits as usize / 8 })
     }
 }
 
@@ -78,9 +78,9 @@ impl<'a> Types<'a> {
     }
 
     /// Flattens a type into its fields. Returns `None` if it contains anything but integers and arrays.
-    pub(crate) fn fields(&self, of: u32) -> Option<Vec<Field>> {
+    pub(crate) fn fields(&self, type_id: u32) -> Option<Vec<Field>> {
         let mut fields = Vec::new();
-        self.add(of, "", 0, DEPTH, &mut fields)?;
+        self.add(type_id, "", 0, DEPTH, &mut fields)?;
         Some(fields)
     }
 
@@ -109,15 +109,19 @@ impl<'a> Types<'a> {
 
         let depth = depth.checked_sub(1)?;
         for member in members {
-            let own = self.btf.name(member.name)?;
-            let name = if name.is_empty() { own.to_owned() } else { format!("{name}.{own}") };
-            self.add(member.of, &name, offset + member.at, depth, fields)?;
+            let member_name = self.btf.name(member.name)?;
+            let name = if name.is_empty() {
+                member_name.to_owned()
+            } else {
+                format!("{name}.{member_name}")
+            };
+            self.add(member.type_id, &name, offset + member.offset, depth, fields)?;
         }
         Some(())
     }
 
-    fn size(&self, of: u32, depth: usize) -> Option<usize> {
-        match self.get(of)? {
+    fn size(&self, type_id: u32, depth: usize) -> Option<usize> {
+        match self.get(type_id)? {
             Type::Number { size } | Type::Composite { size, .. } => Some(*size),
             Type::Array { element, length } => {
                 self.size(*element, depth.checked_sub(1)?)?.checked_mul(*length)

@@ -77,15 +77,15 @@ pub(super) fn put_strays<'a, V: Version>(
     let mut newer = Vec::new();
     for &Recorded { flow, since } in reported {
         let key = V::tuple(flow.client, flow.vip, flow.protocol);
-        let (local, remote) = conflicting_flows::<V>(tables, &key, node)?;
+        let conflicts = conflicting_flows::<V>(tables, &key, node)?;
 
-        let latest = local.max(remote).unwrap_or(0);
+        let latest = conflicts.latest().unwrap_or(0);
         if is_newer(latest, since) {
             newer.push(Recorded { flow, since: latest });
             continue;
         }
 
-        if local.is_some_and(|local| is_newer(since, local)) {
+        if conflicts.local.is_some_and(|local| is_newer(since, local)) {
             tables.established::<V>().remove(&key)?;
             tables.cache.pause()?;
         }
@@ -108,8 +108,8 @@ pub(super) fn offer_stray<V: Version>(
 
     let Recorded { flow, since } = *reported;
     let key = V::tuple(flow.client, flow.vip, flow.protocol);
-    let (local, remote) = conflicting_flows::<V>(tables, &key, node)?;
-    if let Some(latest) = local.max(remote) {
+    let conflicts = conflicting_flows::<V>(tables, &key, node)?;
+    if let Some(latest) = conflicts.latest() {
         let newer = is_newer(latest, since).then_some(Recorded { flow, since: latest });
         return Ok((Put::Kept, newer));
     }
@@ -190,16 +190,29 @@ pub(super) fn may_be_open<V: Version>(tables: &FlowTables, flow: &Flow) -> Resul
     Ok(record.is_some_and(|record| V::flags(&record) & FINS != FINS))
 }
 
-/// The start times of conflicting flows with the same key: a local one, and one on a host other than `node`.
+/// The start times of the known flows that have the key of a reported one.
+struct Conflicts {
+    local: Option<u32>,
+    /// The flow is on a peer other than the reporting one.
+    remote: Option<u32>,
+}
+
+impl Conflicts {
+    fn latest(&self) -> Option<u32> {
+        self.local.max(self.remote)
+    }
+}
+
+/// Looks up the flows with this key on hosts other than `node`.
 fn conflicting_flows<V: Version>(
     tables: &FlowTables,
     key: &V::Tuple,
     node: u32,
-) -> Result<(Option<u32>, Option<u32>), SysError> {
+) -> Result<Conflicts, SysError> {
     let endpoint = tables.established::<V>().lookup::<_, V::Endpoint>(key)?;
     let stray = tables.strays::<V>().lookup::<_, Stray>(key)?;
 
     let local = endpoint.and_then(|endpoint| V::since(&endpoint));
     let remote = stray.filter(|stray| stray.node != node).map(|stray| stray.since);
-    Ok((local, remote))
+    Ok(Conflicts { local, remote })
 }

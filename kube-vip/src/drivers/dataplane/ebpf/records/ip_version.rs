@@ -202,9 +202,11 @@ mod tests {
 
     #[test]
     fn tuples_and_links_round_trip_through_the_maps() {
-        let (a, b) = (at("10.0.0.1:1000"), at("10.0.0.2:80"));
+        let a = at("10.0.0.1:1000");
+        let b = at("10.0.0.2:80");
         assert_eq!(V4::parts(&V4::tuple(a, b, 6)), (a, b, 6));
-        let (c, d) = (at("[fd00::1]:1000"), at("[fd00::2]:80"));
+        let c = at("[fd00::1]:1000");
+        let d = at("[fd00::2]:80");
         assert_eq!(V6::parts(&V6::tuple(c, d, 17)), (c, d, 17));
         let own =
             Link { interface: 3, there: Mac([1, 2, 3, 4, 5, 6]), own: Mac([7, 8, 9, 10, 11, 12]) };

@@ -20,6 +20,7 @@ pub(super) fn get<V: Version>(
         return assemble::<V>(map, key, &direction);
     }
 
+    // A reply is rewritten to go from the VIP to the client. Reversed, that is the forward key.
     let (.., protocol) = V::parts(key);
     let forward_key = V::tuple(direction.destination, direction.source, protocol);
     let Some(forward) = lookup::<V>(map, &forward_key)? else { return Ok(None) };
@@ -62,7 +63,8 @@ fn assemble<V: Version>(
     }))
 }
 
-/// Passes the NAT flows to `each` in batches while `wants_more`, in which it stores the answer of `each`.
+/// Passes the NAT flows to `each` in batches, until `each` returns false. That clears `wants_more`, so that a call for
+/// the other IP version passes nothing either.
 pub(super) fn all<V: Version>(
     map: &FlowTable,
     wants_more: &mut bool,
@@ -112,17 +114,7 @@ pub(super) fn update_client_next_hops<V: Version>(
     map: &FlowTable,
     next_hops: &BTreeMap<IpAddr, (Link, bool)>,
 ) -> Result<usize, SysError> {
-    // The old and the new next hop of each router that has changed.
-    let mut routers = Vec::new();
-    visit_replies::<V>(map, &mut |_, client, old| {
-        if let Some(&(new, is_routed)) = next_hops.get(&client)
-            && is_routed
-            && new != old
-            && !routers.contains(&(old, new))
-        {
-            routers.push((old, new));
-        }
-    })?;
+    let routers = changed_routers::<V>(map, next_hops)?;
 
     let mut moved = Vec::new();
     visit_replies::<V>(map, &mut |key, client, old| {
@@ -144,6 +136,21 @@ pub(super) fn update_client_next_hops<V: Version>(
         }
     }
     Ok(moved.len())
+}
+
+/// The old and the new next hop of each router that has changed, as the routed clients in `next_hops` show.
+fn changed_routers<V: Version>(
+    map: &FlowTable,
+    next_hops: &BTreeMap<IpAddr, (Link, bool)>,
+) -> Result<Vec<(Link, Link)>, SysError> {
+    let mut routers = Vec::new();
+    visit_replies::<V>(map, &mut |_, client, old| {
+        let Some(&(new, is_routed)) = next_hops.get(&client) else { return };
+        if is_routed && new != old && !routers.contains(&(old, new)) {
+            routers.push((old, new));
+        }
+    })?;
+    Ok(routers)
 }
 
 /// Visits the reply entries that have a next hop, each with its key, its client and that hop.

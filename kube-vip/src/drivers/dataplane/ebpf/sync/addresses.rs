@@ -112,17 +112,8 @@ impl MapSync {
         changed: &[IpAddr],
         served: impl Iterator<Item = TransportAddr>,
     ) -> Result<(usize, Vec<IpAddr>), SyncError> {
-        let mut newly_served = Vec::new();
-        for backend in served {
-            if self.served.insert(backend) {
-                newly_served.push(backend);
-            }
-        }
-
-        if desired.nat_ports.is_empty() {
-            self.nat_sources.clear();
-        }
-        self.nat_sources.extend(nat_sources(desired));
+        let newly_served = self.add_served(served);
+        self.update_nat_sources(desired);
 
         let inputs = self.vip_inputs(desired);
         let scope = self.vip_scope(maps, &inputs);
@@ -149,6 +140,25 @@ impl MapSync {
         self.applied_vips = Some(inputs);
         let written = self.write_vips(maps, updates)?;
         Ok((written, unwanted))
+    }
+
+    /// Records local backends, and returns those that are new.
+    fn add_served(&mut self, backends: impl Iterator<Item = TransportAddr>) -> Vec<TransportAddr> {
+        let mut new = Vec::new();
+        for backend in backends {
+            if self.served.insert(backend) {
+                new.push(backend);
+            }
+        }
+        new
+    }
+
+    /// Adds the plan's NAT source addresses. Former ones stay while there are NAT ports.
+    fn update_nat_sources(&mut self, desired: &DataPlane) {
+        if desired.nat_ports.is_empty() {
+            self.nat_sources.clear();
+        }
+        self.nat_sources.extend(nat_sources(desired));
     }
 
     /// How much of `VIPS` must be examined to apply `inputs`.

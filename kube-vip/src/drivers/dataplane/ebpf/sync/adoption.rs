@@ -71,17 +71,18 @@ impl Adoption {
 
         // A port is likely to have connections if it predates this agent, or returns. Other UDP ports are skipped,
         // because their conntrack entries may lead to a deleted Service's Pods.
-        let is_likely = |port: &TransportAddr| is_starting || deleted.contains(port);
+        let likely_has_connections = |port: &TransportAddr| is_starting || deleted.contains(port);
         let mut ports: BTreeSet<_> = new_ports
-            .filter(|port| is_likely(port) || matches!(port, (_, _, Protocol::Tcp)))
+            .filter(|port| likely_has_connections(port) || matches!(port, (_, _, Protocol::Tcp)))
             .collect();
-        // This many ports need a read of the whole conntrack table, and the time for that is used up.
-        if ports.len() > MAX_SEARCHES && self.spent >= BUDGET {
-            ports.retain(|port| is_likely(port) || self.in_use.contains(port));
+
+        let is_budget_spent = self.spent >= BUDGET;
+        if needs_full_read(&ports) && is_budget_spent {
+            ports.retain(|port| likely_has_connections(port) || self.in_use.contains(port));
         }
 
         self.ports = self.adopt(tables, desired, &ports)?;
-        if ports.len() > MAX_SEARCHES {
+        if needs_full_read(&ports) {
             self.spent += now.elapsed();
         }
         Ok(())
@@ -149,6 +150,11 @@ impl Adoption {
     }
 }
 
+/// Whether the whole conntrack table is read for these ports, instead of searching it for each.
+fn needs_full_read(ports: &BTreeSet<TransportAddr>) -> bool {
+    ports.len() > MAX_SEARCHES
+}
+
 /// Returns the connections to `ports`. If that reads the whole table, it sets `in_use` to all ports that have any.
 fn proxied_flows(
     ports: &BTreeSet<TransportAddr>,
@@ -156,7 +162,7 @@ fn proxied_flows(
 ) -> Vec<Flow> {
     let mut flows = Vec::new();
     let result = Filter::open().and_then(|filter| {
-        if ports.len() <= MAX_SEARCHES {
+        if !needs_full_read(ports) {
             for &(address, number, protocol) in ports {
                 let collect = |connection| flows.extend(proxied_flow(&connection));
                 filter.connections_to((address, number).into(), protocol as u8, collect)?;

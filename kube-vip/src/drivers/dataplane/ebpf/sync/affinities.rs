@@ -55,9 +55,10 @@ impl MapSync {
         for (key, affinity) in read_entries(maps)? {
             let backend = maps.backends.get(&affinity.slot.backend(), 0).unwrap_or_default();
             let backend_protocol = protocol_of(backend.protocol.into());
-            let port = ports.get(&key.frontend).copied();
             // The entry is stale if its frontend is gone, or its backend's protocol is not the frontend's.
-            let Some(port) = port.filter(|(.., protocol)| *protocol == backend_protocol) else {
+            let port =
+                ports.get(&key.frontend).filter(|(.., protocol)| *protocol == backend_protocol);
+            let Some(&port) = port else {
                 sys::remove(maps.affinities.as_fd(), MAP_NAME, &key)?;
                 continue;
             };
@@ -123,11 +124,15 @@ impl MapSync {
 
         let mut updates = Vec::new();
         for (client, affinity) in &entries.by_client {
-            match written.get(client) {
-                Some(known) if known == affinity => continue,
-                Some(_) => {}
-                None if used >= CLIENTS => continue,
-                None => used += 1,
+            let known = written.get(client);
+            if known == Some(affinity) {
+                continue;
+            }
+            if known.is_none() {
+                if used >= CLIENTS {
+                    continue;
+                }
+                used += 1;
             }
             updates.push((*client, *affinity));
         }

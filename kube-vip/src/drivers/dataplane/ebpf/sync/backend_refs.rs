@@ -75,17 +75,17 @@ impl MapSync {
                 self.ref_counts_mut(entry.backend).add(&entry);
                 affected.push((entry.backend, (entry.address, entry.port, protocol)));
             }
-            if let Some(old) = self.counted.insert(*port, Arc::clone(spec)) {
+            if let Some(old) = self.counted_tables.insert(*port, Arc::clone(spec)) {
                 old_tables.push((*port, old));
             }
         }
         for port in gone {
-            old_tables.extend(self.counted.remove_entry(port));
+            old_tables.extend(self.counted_tables.remove_entry(port));
         }
 
         for ((.., protocol), spec) in &old_tables {
             for entry in spec.entries() {
-                self.uses[entry.backend as usize].remove(&entry);
+                self.ref_counts[entry.backend as usize].remove(&entry);
                 affected.push((entry.backend, (entry.address, entry.port, *protocol)));
             }
         }
@@ -116,14 +116,14 @@ impl MapSync {
 
     fn ref_counts_mut(&mut self, backend: u32) -> &mut RefCounts {
         let index = backend as usize;
-        if self.uses.len() <= index {
-            self.uses.resize(index + 1, RefCounts::default());
+        if self.ref_counts.len() <= index {
+            self.ref_counts.resize(index + 1, RefCounts::default());
         }
-        &mut self.uses[index]
+        &mut self.ref_counts[index]
     }
 
     fn touched(&self, server: TransportAddr, id: Option<u32>) -> Touched {
-        let uses = id.and_then(|id| self.uses.get(id as usize));
+        let uses = id.and_then(|id| self.ref_counts.get(id as usize));
         Touched { server, id, uses: uses.copied().unwrap_or_default() }
     }
 }

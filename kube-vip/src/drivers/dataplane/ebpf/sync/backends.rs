@@ -70,16 +70,16 @@ impl MapSync {
             let mut entries = self.assign_table_entries(desired, port, frontend, new)?;
             // Replaced Pods stay in the table for a while, without slots.
             if let Some(pods) = self.retained.replaced_pods.get(port)
-                && let Some(previous) = self.counted.get(port)
+                && let Some(previous) = self.counted_tables.get(port)
             {
                 entries.extend(replaced_entries(previous, pods));
             }
 
-            let known = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
-            let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, known);
+            let shared_backends = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
+            let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, shared_backends);
             spec.ignores_ports =
                 self.service_ports.get(port).is_some_and(|port| plan::shares_sessions(port));
-            specs.push((*port, reuse(self.counted.get(port), spec)));
+            specs.push((*port, reuse(self.counted_tables.get(port), spec)));
         }
         Ok(specs)
     }
@@ -94,14 +94,14 @@ impl MapSync {
     ) -> Result<Vec<Entry>, SyncError> {
         let (.., protocol) = *port;
         let backends = frontend.served_by();
-        self.partial.remove(port);
+        self.incomplete_frontends.remove(port);
 
         let mut entries = Vec::with_capacity(backends.len());
         for (address, backend) in backends.iter() {
             let Some(name) = backend.path_name() else { continue };
             let Some(node) = self.node_id(desired, &name) else {
                 // The backend's node has no id yet, so the next update revisits this frontend.
-                self.partial.insert(*port);
+                self.incomplete_frontends.insert(*port);
                 continue;
             };
 

@@ -150,7 +150,8 @@ impl MapSync {
         let had_failed = tables.error().is_some();
         let is_restored = tables.repair();
         // Whether a frontend uses netfilter depends on whether the rules could be written.
-        self.deliveries.is_outdated |= had_failed != tables.error().is_some();
+        let has_failed = tables.error().is_some();
+        self.deliveries.is_outdated |= had_failed != has_failed;
         if !is_restored {
             return;
         }
@@ -161,9 +162,9 @@ impl MapSync {
         delete_connections(|Connection { target, server, protocol, is_replied, .. }| {
             let is_udp = *protocol == Protocol::Udp as u8;
             let protocol = if is_udp { Protocol::Udp } else { Protocol::Tcp };
-            server == target
-                && (is_udp || !is_replied)
-                && tables.ports().contains_key(&(target.ip(), target.port(), protocol))
+            let frontend = (target.ip(), target.port(), protocol);
+            let is_stuck = server == target && (is_udp || !is_replied);
+            is_stuck && tables.ports().contains_key(&frontend)
         });
     }
 

@@ -40,12 +40,12 @@ impl MapSync {
         }
 
         // These frontends must be written even if their plan is unchanged.
-        outdated.extend(self.partial.union(&delta.expired));
+        outdated.extend(self.incomplete_frontends.union(&delta.expired));
         for port in &outdated {
-            if let Some(frontend) = desired.frontends.get(port)
-                // A frontend whose plan has changed is listed already.
-                && self.applied_frontends.get(port) == Some(frontend)
-            {
+            let Some(frontend) = desired.frontends.get(port) else { continue };
+            // A frontend whose plan has changed is listed already.
+            let is_unchanged = self.applied_frontends.get(port) == Some(frontend);
+            if is_unchanged {
                 delta.changed.push((*port, Arc::clone(frontend)));
             }
         }

@@ -111,13 +111,14 @@ impl MapSync {
         };
         let ahead: BTreeSet<u32> =
             self.open_flows.ahead.iter().filter_map(|name| self.nodes.get(name)).collect();
+        let all_kept = self.history_hosts.is_subset(kept)
+            && absent == self.absent_nodes
+            && self.hosts_ahead.is_subset(&ahead);
         let inputs = HistoryInputs {
             desired,
             kept,
             absent: &absent,
-            all_kept: self.remembered.is_subset(kept)
-                && absent == self.absent_nodes
-                && self.hosts_ahead.is_subset(&ahead),
+            all_kept,
             ahead: &ahead,
             has_new_host_ahead: !ahead.is_subset(&self.hosts_ahead),
             rehashed: self.rehashed(delta),
@@ -129,10 +130,10 @@ impl MapSync {
             self.add_unchanged(&mut specs);
         }
         // Until all tables are replaced, histories may name both the old and the new hosts.
-        self.remembered.extend(kept);
+        self.history_hosts.extend(kept);
 
         let count = self.rebuild_tables(maps, &specs, &inputs)?;
-        self.remembered.clone_from(kept);
+        self.history_hosts.clone_from(kept);
         self.absent_nodes = absent;
         self.hosts_ahead = ahead;
         Ok(count)
@@ -192,6 +193,7 @@ impl MapSync {
             let mut batches = requests.chunks(BATCH_SIZE).peekable();
             while let Some(batch) = batches.next() {
                 let built = self.build_tables_in_parallel(maps, batch, inputs);
+                // Record the previous batch even if building this one has failed.
                 if let Some(previous) = installer.take() {
                     installed.extend(join_thread(previous)?);
                 }
@@ -307,9 +309,12 @@ impl MapSync {
         };
         let previous = self.read_history(maps, request, inputs)?;
         // An unchanged table is rebuilt only to remove a host from its histories.
-        if is_unchanged && previous.as_ref().is_none_or(|old| !old.references_removed_host(is_kept))
-        {
-            return Ok(None);
+        if is_unchanged {
+            let must_remove_host =
+                previous.as_ref().is_some_and(|old| old.references_removed_host(is_kept));
+            if !must_remove_host {
+                return Ok(None);
+            }
         }
 
         let mut table = spec.table();
@@ -392,10 +397,11 @@ impl MapSync {
         udp_hosts: Option<&BTreeSet<u32>>,
     ) -> PreviousTable {
         let TableRequest { port, id, spec } = *request;
-        let has_returned = previous.is_none() && self.deleted_ports.contains(&port);
+        let is_recreated = previous.is_none() && self.deleted_ports.contains(&port);
+        // The node that each slot has for peers that do not count on this host.
         let standbys = spec.without_this_host().map(|others| others.nodes());
-        let mut history =
-            previous.unwrap_or_else(|| PreviousTable::of(standbys.as_deref().unwrap_or(nodes)));
+        let initial_nodes = standbys.as_deref().unwrap_or(nodes);
+        let mut history = previous.unwrap_or_else(|| PreviousTable::of(initial_nodes));
 
         if let Some(standbys) = &standbys {
             history.add_standbys(nodes, standbys);
@@ -403,7 +409,8 @@ impl MapSync {
         if !inputs.ahead.is_empty() && self.searches_hosts_ahead(request, inputs) {
             history.add_hosts(nodes, inputs.ahead);
         }
-        if has_returned || self.adoption.ports.contains(&port) {
+        let has_proxy_connections = self.adoption.ports.contains(&port);
+        if is_recreated || has_proxy_connections {
             history.add_this_host();
         }
         if let Some(slots) = inputs.inherited_slots.get(&id) {
@@ -414,7 +421,8 @@ impl MapSync {
         // An inherited table has missed the changes of that time.
         if let Some(hosts) = udp_hosts {
             let has_absent_agent = !hosts.is_disjoint(&inputs.absent.unattended);
-            if has_absent_agent || self.leftover_tables.contains(&id) {
+            let is_inherited = self.leftover_tables.contains(&id);
+            if has_absent_agent || is_inherited {
                 history.add_hosts(nodes, hosts);
             }
         }
@@ -557,7 +565,7 @@ impl MapSync {
 
         for port in gone {
             ignore_missing(maps.frontends.remove(&key(port))).map_err(map_error("FRONTENDS"))?;
-            self.partial.remove(port);
+            self.incomplete_frontends.remove(port);
             self.deleted_ports.insert(*port);
             replaced_entries.extend(self.ports.remove_entry(port));
         }
@@ -578,11 +586,12 @@ impl MapSync {
         let has_affinity = frontend.affinity == Affinity::ClientIp;
 
         let spec = self.specs.get(&id);
-        let has_spare_backend = matches!(port, (_, _, Protocol::Tcp))
+        let may_switch_backend = matches!(port, (_, _, Protocol::Tcp))
             && frontend.delegated.is_none()
             && !frontend.all_down
-            && !(is_service && has_affinity)
-            && spec.is_some_and(|spec| spec.has_spare_backend());
+            && !(is_service && has_affinity);
+        let has_spare_backend =
+            may_switch_backend && spec.is_some_and(|spec| spec.has_spare_backend());
         let is_empty = spec.is_none_or(|spec| spec.entries().all(|entry| entry.weight == 0));
 
         let flags = flag_if(CLIENT_AFFINITY, has_affinity)

@@ -116,9 +116,9 @@ pub struct MapSync {
     peer_ips: BTreeMap<IpAddr, u32>,
     backends: Ids<TransportAddr>,
     /// Reference counts, by backend id.
-    uses: Vec<RefCounts>,
-    /// The tables that `uses` currently counts.
-    counted: BTreeMap<TransportAddr, Arc<TableSpec>>,
+    ref_counts: Vec<RefCounts>,
+    /// The tables that `ref_counts` currently counts.
+    counted_tables: BTreeMap<TransportAddr, Arc<TableSpec>>,
     /// The backends flagged `DOWN` in the map.
     down: BTreeSet<TransportAddr>,
     /// A change of size is a new table, so the size is part of the identity.
@@ -130,7 +130,7 @@ pub struct MapSync {
     /// The applied frontends with their tables, for snapshots.
     balanced: CowMap<TransportAddr, FrontendSnapshot>,
     /// The frontends with a backend on a node that is not known yet.
-    partial: BTreeSet<TransportAddr>,
+    incomplete_frontends: BTreeSet<TransportAddr>,
     /// The last update completed, so the next can be incremental.
     is_synced: bool,
     /// The contents of `SOURCE_RANGES`.
@@ -139,7 +139,7 @@ pub struct MapSync {
     frontend_cache: FrontendCache,
     specs: BTreeMap<u32, Arc<TableSpec>>,
     /// Hosts that histories in the tables may name.
-    remembered: BTreeSet<u32>,
+    history_hosts: BTreeSet<u32>,
     /// The input of the next update.
     open_flows: OpenFlows,
     /// What the histories in the tables follow.
@@ -244,20 +244,20 @@ impl MapSync {
             peer_ips: BTreeMap::new(),
             // Id 0 means no backend.
             backends: Ids::new(1, limits.backends),
-            uses: Vec::new(),
-            counted: BTreeMap::new(),
+            ref_counts: Vec::new(),
+            counted_tables: BTreeMap::new(),
             down: BTreeSet::new(),
             frontends: Ids::new(0, limits.frontends),
             ports: BTreeMap::new(),
             applied_frontends: CowMap::new(),
             balanced: CowMap::new(),
-            partial: BTreeSet::new(),
+            incomplete_frontends: BTreeSet::new(),
             is_synced: false,
             sources: BTreeSet::new(),
             unrouted: Unrouted::default(),
             frontend_cache: FrontendCache::default(),
             specs: BTreeMap::new(),
-            remembered: BTreeSet::new(),
+            history_hosts: BTreeSet::new(),
             open_flows: OpenFlows::default(),
             absent_nodes: AbsentNodes::default(),
             hosts_ahead: BTreeSet::new(),
@@ -337,7 +337,7 @@ impl MapSync {
             maps: Some(Arc::clone(&maps.traffic)),
             frontends: self.frontends.all(),
             backends: self.backends.all(),
-            shared: self.uses.iter().map(|uses| uses.is_shared()).collect(),
+            shared: self.ref_counts.iter().map(|uses| uses.is_shared()).collect(),
         }
     }
 
@@ -358,8 +358,8 @@ impl MapSync {
             // The maps may hold a partial update, so resynchronise everything.
             self.applied_frontends = CowMap::default();
             self.balanced = CowMap::default();
-            self.uses.clear();
-            self.counted.clear();
+            self.ref_counts.clear();
+            self.counted_tables.clear();
             self.applied_vips = None;
         }
 
@@ -390,12 +390,12 @@ impl MapSync {
     /// Releases spare memory after a bulk update.
     fn pack(&mut self) {
         self.frontend_cache.pack();
-        pack(&mut self.counted);
+        pack(&mut self.counted_tables);
         pack(&mut self.ports);
         pack(&mut self.specs);
         pack(&mut self.vips);
         pack(&mut self.served);
-        self.uses.shrink_to_fit();
+        self.ref_counts.shrink_to_fit();
     }
 
     /// Makes the next [`apply`](Self::apply) a full resynchronisation.
@@ -428,19 +428,19 @@ impl MapSync {
         let outdated = self.deliveries.take_outdated(desired);
         let delta = self.delta(desired, expired, outdated, was_synced);
         let specs = self.add_backends(maps, desired, &delta.changed)?;
-        let old_deliveries = self.add_deliveries(&delta, &specs);
+        let delivery_removals = self.add_deliveries(&delta, &specs);
         let leaving_fast_path = self.udp_ports_leaving_fast_path(&delta);
 
         self.adopt_new_ports(maps, desired, &delta)?;
         self.sweep_former_backends(maps, desired, closed_port);
-        let local = self.served_locally(&specs);
+        let local_backends = self.served_locally(&specs);
         self.assign_lease_indices(changed_vips, desired)?;
-        let served = local.into_iter().chain(closed_ports(desired, closed_port));
+        let served = local_backends.into_iter().chain(closed_ports(desired, closed_port));
         let (written_vips, unwanted_vips) = self.add_vips(maps, desired, changed_vips, served)?;
         self.watch_proxy_replies(maps, &delta)?;
 
         let changes = self.update_frontends(maps, desired, &delta, &specs, was_synced)?;
-        // The flag had to stay set until the tables had the returned peer again.
+        // `HAS_UNATTENDED_PEER` must stay set until a peer whose agent has returned is back in the tables.
         self.clear_unattended_flag(maps, settings)?;
         self.update_snapshot_frontends(&delta);
 
@@ -448,7 +448,7 @@ impl MapSync {
         self.unrouted.end_sessions(&maps.flow_tables, desired)?;
 
         // The remaining steps only remove unreferenced entries.
-        self.deliveries.write(old_deliveries);
+        self.deliveries.write(delivery_removals);
         self.remove_vips(maps, desired, &unwanted_vips)?;
         self.release_nodes(maps, desired)?;
         for (vip, _) in self.lost_leases(changed_vips, desired) {
@@ -504,7 +504,7 @@ impl MapSync {
 
         let running_nodes = self.running_nodes(desired);
         // A host may have left or stopped, so forget the UDP sessions that it has reported.
-        if !was_synced || !self.remembered.is_subset(&running_nodes) {
+        if !was_synced || !self.history_hosts.is_subset(&running_nodes) {
             udp_flows::retain_hosts(maps, &running_nodes)?;
         }
 
@@ -515,8 +515,8 @@ impl MapSync {
         let touched = self.update_ref_counts(specs, &delta.gone, was_synced);
         self.mark_down(maps, &touched)?;
 
-        let ranges_change = !was_synced || delta.restricted || self.unrouted.has_changed;
-        let sources = if ranges_change { Some(self.add_sources(maps, desired)?) } else { None };
+        let ranges_may_change = !was_synced || delta.restricted || self.unrouted.has_changed;
+        let sources = if ranges_may_change { Some(self.add_sources(maps, desired)?) } else { None };
         let frontends = self.switch_frontends(maps, delta)?;
         self.remove_affinities(maps, affinity_entries)?;
         if let Some(sources) = sources {
@@ -562,10 +562,10 @@ impl MapSync {
             | flag_if(EXCLUDES_BACKENDS, self.options.outlier_detection && can_exclude)
     }
 
-    fn settings(&self, desired: &DataPlane, closed: u16) -> Settings {
+    fn settings(&self, desired: &DataPlane, closed_port: u16) -> Settings {
         Settings {
             flags: self.settings_flags(desired),
-            closed_port: closed,
+            closed_port,
             probe_port: desired.probe_port,
             digest: desired.digest,
             namespace: self.namespace,

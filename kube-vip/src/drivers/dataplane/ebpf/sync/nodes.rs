@@ -244,9 +244,9 @@ impl MapSync {
 
     /// Restores the node ids of a previous agent. Unmatched ids stay reserved until nothing references them.
     fn adopt_nodes(&mut self, desired: &DataPlane) {
-        let hosts: Vec<_> =
+        let old_hosts: Vec<_> =
             self.leftover_nodes.extract_if(.., |_, node| node.hop4.way != NAT).collect();
-        if hosts.is_empty() {
+        if old_hosts.is_empty() {
             return;
         }
 
@@ -258,12 +258,13 @@ impl MapSync {
             }
         }
 
-        for (id, old) in hosts {
+        for (id, old) in old_hosts {
             self.inherited_hops.insert(id, old, Instant::now());
             let host = by_address.get(&[old.v4.octets, old.v6.octets]);
             let name = host.and_then(|(name, node)| self.matching_path(desired, name, node, &old));
-            // This placeholder cannot collide with a host id, which never contains a newline.
-            self.nodes.adopt(name.unwrap_or_else(|| format!("\n{id}")), id);
+            // A placeholder reserves an unmatched id. It cannot collide with a host id, which contains no newline.
+            let name = name.unwrap_or_else(|| format!("\n{id}"));
+            self.nodes.adopt(name, id);
         }
     }
 

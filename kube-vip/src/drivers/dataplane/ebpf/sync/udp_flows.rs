@@ -81,7 +81,8 @@ impl MapSync {
 
         delete_connections(|Connection { target, server, protocol, .. }| {
             let Some(members) = affected.members(*target, *protocol) else { return false };
-            has_rules(target) && (server == target || !members.backends.contains(server))
+            let is_untranslated = server == target;
+            has_rules(target) && (is_untranslated || !members.backends.contains(server))
         });
     }
 
@@ -122,7 +123,8 @@ impl MapSync {
 
             let may_have_lost_backend = match self.applied_frontends.get(port) {
                 Some(old) => {
-                    !self.members(desired, address, old).backends.is_subset(&members.backends)
+                    let old_members = self.members(desired, address, old);
+                    !old_members.backends.is_subset(&members.backends)
                 }
                 // A new frontend may have the address of a deleted one, or flows from before this agent's start.
                 None => true,
@@ -201,7 +203,8 @@ pub(super) fn end_dropped_flows(maps: &Maps, ports: &BTreeSet<SocketAddr>) -> Re
     let listed = Filter::open().and_then(|filter| {
         filter.connections(|Connection { protocol, addresses, client_port, target, .. }| {
             if protocol == Protocol::Udp as u8 {
-                passed.insert((SocketAddr::new(addresses[0], client_port), target));
+                let [client, ..] = addresses;
+                passed.insert((SocketAddr::new(client, client_port), target));
             }
         })
     });
@@ -225,10 +228,10 @@ fn end_other_flows<V: Version>(
         table.remove_if(|key: &V::Tuple, endpoint: &V::Endpoint| {
             let (client, frontend, protocol) = V::parts(key);
             let (backend, _) = V::server(endpoint);
-            protocol == Protocol::Udp as u8
-                && ports.contains(&frontend)
-                && backend != frontend
-                && !passed.contains(&(V::client(endpoint, client), backend))
+            let is_affected = protocol == Protocol::Udp as u8 && ports.contains(&frontend);
+            // A flow that the service proxy has is recorded with the frontend as its backend.
+            let is_proxied = backend == frontend;
+            is_affected && !is_proxied && !passed.contains(&(V::client(endpoint, client), backend))
         })?;
     }
     Ok(())
@@ -269,19 +272,23 @@ impl Affected {
             table.remove_if(|key: &V::Tuple, endpoint: &V::Endpoint| {
                 let (_, frontend, protocol) = V::parts(key);
                 let Some(members) = self.members(frontend, protocol) else { return false };
-                servers
-                    .of::<V>(endpoint)
-                    .is_none_or(|(backend, _)| !members.backends.contains(&backend))
+                let Some((backend, _)) = servers.of::<V>(endpoint) else { return true };
+                !members.backends.contains(&backend)
             })?;
         }
 
         tables.strays::<V>().remove_if(|key: &V::Tuple, stray: &Stray| {
             let (_, frontend, protocol) = V::parts(key);
-            self.members(frontend, protocol)
-                .is_some_and(|members| !members.hosts.contains(&stray.node))
+            let Some(members) = self.members(frontend, protocol) else { return false };
+            !members.hosts.contains(&stray.node)
         })?;
 
-        // A NAT reply needs both entries. Without a backend, the flow ends with the client's next datagram.
+        self.end_nat_flows::<V>(tables)
+    }
+
+    /// Clears the backend of the NAT flows whose backend has left, which ends each with its client's next datagram.
+    /// The entries stay, because a reply needs both.
+    fn end_nat_flows<V: Version>(&self, tables: &FlowTables) -> Result<(), SysError> {
         let nat = tables.nat::<V>();
         let ended = nat.filter(|key: &V::Tuple, value: &V::Nat| {
             let (_, frontend, protocol) = V::parts(key);

@@ -93,15 +93,15 @@ impl Transfer {
             let mut changed_values = Vec::new();
 
             for (key, value) in keys.chunks(key_size).zip(values.chunks(value_size)) {
-                // Skip unused array elements.
-                if from.is_array() && value.iter().all(|byte| *byte == 0) {
+                let is_unused_element = from.is_array() && value.iter().all(|byte| *byte == 0);
+                if is_unused_element {
                     continue;
                 }
 
                 let value_hash = hasher.hash_one(value);
                 let entry = CopiedEntry { value_hash, round: *round };
                 let earlier_copy = written.insert(hasher.hash_one(key), entry);
-                let must_write = match earlier_copy {
+                let joins_batch = match earlier_copy {
                     // The new programs do not run yet in the first round.
                     None if *round == 1 => true,
                     // The new programs may have this key by now, so insert it singly: a batch would overwrite it.
@@ -110,15 +110,14 @@ impl Transfer {
                         false
                     }
                     Some(copied) if copied.value_hash == value_hash => false,
-                    // The new programs may have changed or removed the copy.
+                    // The copy is updated only if the new programs have neither changed nor removed it.
                     Some(copied) => {
-                        let current = to.get(key)?;
-                        current
-                            .is_some_and(|value| hasher.hash_one(&value[..]) == copied.value_hash)
+                        let current_hash = to.get(key)?.map(|value| hasher.hash_one(&value[..]));
+                        current_hash == Some(copied.value_hash)
                     }
                 };
 
-                if must_write {
+                if joins_batch {
                     changed_keys.extend_from_slice(key);
                     changed_values.extend_from_slice(value);
                 }
@@ -199,16 +198,18 @@ fn fill_outer_maps(
     maps: &Maps,
 ) -> Result<(), TakeoverError> {
     let outer_maps = [(&maps.tables, "TABLES", true), (&maps.tables_sized, "TABLES_SIZED", false)];
-    for (new_outer, name, has_default_size) in outer_maps {
+    for (new_outer, name, is_for_default_size) in outer_maps {
         let old_outer = RawMap::open_pinned(&old.map(name), name)?;
 
         for batch in frontends.chunks(TABLES_PER_BATCH) {
             let mut ids = Vec::new();
             let mut tables = Vec::new();
             for &Frontend { id, slots, .. } in batch {
-                if (slots == DEFAULT_TABLE_SLOTS) == has_default_size
-                    && let Some(map_id) = sys::inner_id(old_outer.map().as_fd(), name, id)?
-                {
+                let has_default_size = slots == DEFAULT_TABLE_SLOTS;
+                if has_default_size != is_for_default_size {
+                    continue;
+                }
+                if let Some(map_id) = sys::inner_id(old_outer.map().as_fd(), name, id)? {
                     ids.push(id);
                     tables.push(repin_table(old_pins, new_pins, id, map_id)?);
                 }
