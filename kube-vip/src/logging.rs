@@ -47,20 +47,25 @@ struct OneLine<W>(W);
 impl<W: Write> Write for OneLine<W> {
     /// `record` must be complete, including its trailing newline.
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
-        let (line, end) = match record {
-            [line @ .., b'\n'] => (line, &b"\n"[..]),
-            line => (line, &b""[..]),
-        };
-        if line.iter().any(|byte| matches!(byte, b'\n' | b'\r')) {
-            let escaped = line.iter().flat_map(|byte| match byte {
-                b'\n' => b"\\n".to_vec(),
-                b'\r' => b"\\r".to_vec(),
-                byte => vec![*byte],
-            });
-            self.0.write_all(&escaped.chain(end.iter().copied()).collect::<Vec<_>>())?;
-        } else {
+        let line = record.strip_suffix(b"\n").unwrap_or(record);
+        let has_line_break = line.iter().any(|byte| matches!(byte, b'\n' | b'\r'));
+        if !has_line_break {
             self.0.write_all(record)?;
+            return Ok(record.len());
         }
+
+        let mut escaped = Vec::new();
+        for &byte in line {
+            match byte {
+                b'\n' => escaped.extend_from_slice(b"\\n"),
+                b'\r' => escaped.extend_from_slice(b"\\r"),
+                _ => escaped.push(byte),
+            }
+        }
+        if record.ends_with(b"\n") {
+            escaped.push(b'\n');
+        }
+        self.0.write_all(&escaped)?;
         Ok(record.len())
     }
 

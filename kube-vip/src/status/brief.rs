@@ -13,6 +13,9 @@ use super::stream::{LongStatus, Parts};
 /// The entries that are kept from the start of a list; enough to have its table summarised.
 const FIRST_ENTRIES: usize = 256;
 
+/// The kind, for [`select`], of the notable entries that need not be told apart.
+const COMMON_KIND: &str = "";
+
 /// Not a variant of [`Request`](super::Request), because released callers match on that exhaustively.
 #[derive(Serialize, Deserialize)]
 pub(super) struct BriefRequest {
@@ -50,19 +53,20 @@ impl Brief {
             for address in &service.addresses {
                 names_vip |= unnamed_vips.remove(address);
             }
-
-            // The Services that name a VIP form one kind, and the others one for each reason.
             if names_vip {
-                Some(String::new())
-            } else {
-                service.troubles.first().map(|problem| problem.reason.clone())
+                return Some(COMMON_KIND.to_owned());
             }
+
+            // Each reason is a kind of its own, so that a rare problem is kept too.
+            let problem = service.troubles.first()?;
+            Some(problem.reason.clone())
         })
         .await;
 
-        let (frontends, omitted_frontends) =
-            select(frontends, frontend_rows, |frontend| has_problem(frontend).then(String::new))
-                .await;
+        let (frontends, omitted_frontends) = select(frontends, frontend_rows, |frontend| {
+            has_problem(frontend).then(|| COMMON_KIND.to_owned())
+        })
+        .await;
 
         Self {
             status: Status { vips, services, frontends, ..head },
@@ -161,7 +165,8 @@ mod tests {
     #[tokio::test]
     async fn a_brief_status_prints_as_the_whole_one() {
         let mut whole = example();
-        let (service, mut frontend) = (whole.services[0].clone(), whole.frontends[0].clone());
+        let service = whole.services[0].clone();
+        let mut frontend = whole.frontends[0].clone();
         frontend.backends.truncate(1);
         (frontend.backends[0].state, frontend.backends[0].health) = (BackendState::Ready, None);
         let service = |number: usize| {
@@ -173,7 +178,8 @@ mod tests {
         (whole.services, whole.frontends) =
             ((0..3000).map(service).collect(), vec![frontend; 3000]);
         whole.frontends[2000].backends[0].state = BackendState::NotReady;
-        let (vips, services) = (parts(&whole.vips), parts(&whole.services));
+        let vips = parts(&whole.vips);
+        let services = parts(&whole.services);
         let long =
             LongStatus { vips, services, frontends: parts(&whole.frontends), head: whole.clone() };
         let Brief { status, omitted } = Brief::of(long).await;

@@ -91,6 +91,14 @@ impl AddAssign for RowCount {
     }
 }
 
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ProblemRow {
+    number_in_kind: usize,
+    /// The index of the row that names the entry to which this row belongs.
+    entry_start: usize,
+    index: usize,
+}
+
 pub(crate) struct Table {
     columns: Vec<String>,
     rows: Vec<Vec<Cell>>,
@@ -114,7 +122,8 @@ impl Table {
             return;
         }
 
-        let summary = (!style.wide && self.rows.len() > MAX_ROWS).then(|| self.summarise());
+        let is_too_long = !style.wide && self.rows.len() > MAX_ROWS;
+        let omitted_note = if is_too_long { Some(self.cut_to_summary()) } else { None };
         self.rows.insert(0, self.heading());
 
         let widths: Vec<usize> = (0..self.columns.len()).map(|column| self.width(column)).collect();
@@ -132,7 +141,9 @@ impl Table {
             let _ = writeln!(out, "{}", line.trim_end());
         }
 
-        out.extend(summary);
+        if let Some(note) = omitted_note {
+            out.push_str(&note);
+        }
         out.push('\n');
     }
 
@@ -155,7 +166,7 @@ impl Table {
     }
 
     /// Keeps a few rows, first some with each kind of problem, and returns a line about the rest.
-    fn summarise(&mut self) -> String {
+    fn cut_to_summary(&mut self) -> String {
         let kept = self.summary_rows();
         for (index, row) in std::mem::take(&mut self.rows).into_iter().enumerate() {
             if kept.contains(&index) {
@@ -171,6 +182,24 @@ impl Table {
 
     /// Returns the indices of the rows that a summary shows.
     fn summary_rows(&self) -> BTreeSet<usize> {
+        let mut kept = BTreeSet::new();
+        for problem in self.problem_rows() {
+            if kept.len() < SUMMARY_ROWS {
+                kept.extend([problem.entry_start, problem.index]);
+            }
+        }
+
+        // Fill up with the first rows.
+        let mut next = 0;
+        while kept.len() < SUMMARY_ROWS {
+            kept.insert(next);
+            next += 1;
+        }
+        kept
+    }
+
+    /// Returns the rows with a problem. The first problem of every kind precedes the second of any.
+    fn problem_rows(&self) -> Vec<ProblemRow> {
         let mut counts_by_kind = BTreeMap::new();
         let mut problems = Vec::new();
         let mut entry_start = 0;
@@ -180,27 +209,14 @@ impl Table {
                 entry_start = index;
             }
             if has_problem(row) {
-                let count = counts_by_kind.entry(problem_kind(row)).or_insert(0_usize);
+                let count = counts_by_kind.entry(problem_kind(row)).or_insert(0);
                 *count += 1;
-                problems.push((*count, [entry_start, index]));
+                problems.push(ProblemRow { number_in_kind: *count, entry_start, index });
             }
         }
 
-        // The first problem of every kind precedes the second of any.
         problems.sort_unstable();
-        let mut kept = BTreeSet::new();
-        for (_, rows) in problems {
-            if kept.len() < SUMMARY_ROWS {
-                kept.extend(rows);
-            }
-        }
-
-        let mut next = 0;
-        while kept.len() < SUMMARY_ROWS {
-            kept.insert(next);
-            next += 1;
-        }
-        kept
+        problems
     }
 }
 

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 
 use super::condition::Effect;
 use super::{
-    BackendState, Code, Condition, DataPlaneKind, EgressMode, FenceStrength, FrontendStatus, HOST,
-    ProxyStatus, QuorumStatus, ServiceStatus, SessionState, Severity, Status, VipStatus, XdpMode,
+    BackendState, BackendStatus, Code, Condition, DataPlaneKind, EgressMode, FenceStrength,
+    FrontendStatus, HOST, ProxyStatus, QuorumStatus, ServiceStatus, SessionState, Severity, Status,
+    VipStatus, XdpMode,
 };
 use crate::features;
 
@@ -105,13 +106,17 @@ fn interfaces(status: &Status) -> Vec<Condition> {
                     .about(name, format!("no program is attached to {name}: {reason}")),
             );
         }
-        if let (EgressMode::None, Some(reason)) = (uplink.egress, &uplink.reason) {
+        if uplink.egress == EgressMode::None
+            && let Some(reason) = &uplink.reason
+        {
             found.push(untranslated(name, reason));
         }
     }
 
     for device in &status.reply_devices {
-        if let (EgressMode::None, Some(reason)) = (device.egress, &device.reason) {
+        if device.egress == EgressMode::None
+            && let Some(reason) = &device.reason
+        {
             found.push(untranslated(&device.name, reason).with_severity(Severity::Warning));
         }
     }
@@ -217,11 +222,13 @@ pub(crate) fn conflicts(status: &Status, vip: &VipStatus) -> Vec<Condition> {
 pub(crate) fn no_owner(status: &Status, vip: &VipStatus) -> Option<Condition> {
     // With `election: file`, hosts do not learn the owner.
     let is_elected = status.quorum.is_some() || vip.lease_name.is_some() || !status.vrrp.is_empty();
-    let is_shared = vip.route.as_ref().is_some_and(|route| route.everyone);
+    let is_on_every_node = vip.route.as_ref().is_some_and(|route| route.everyone);
     // A VRRP group in fault does not listen for its master.
-    let is_deaf =
+    let is_vrrp_faulty =
         status.vrrp.iter().any(|group| group.fault.is_some() && group.vips.contains(&vip.address));
-    if !is_elected || is_shared || is_deaf || vip.owner.is_some() || vip.owned {
+    let should_know_owner = is_elected && !is_on_every_node && !is_vrrp_faulty;
+    let knows_owner = vip.owner.is_some() || vip.owned;
+    if !should_know_owner || knows_owner {
         return None;
     }
 
@@ -313,26 +320,32 @@ pub(crate) fn service(service: &ServiceStatus) -> Vec<Condition> {
 pub(crate) fn unhealthy(frontend: &FrontendStatus) -> Vec<Condition> {
     let mut failures = Vec::new();
     for backend in &frontend.backends {
-        let address = SocketAddr::new(backend.address, backend.port);
-        if let Some((code, reason)) = backend.connections.cause.zip(backend.reason.as_deref()) {
-            failures.push((address, code, reason));
-        } else if let Some(health) = &backend.health
-            && !health.up
-            && let Some(error) = &health.error
-        {
-            // A frontend that fails open keeps its unhealthy backends ready.
-            failures.push((address, Code::BackendUnhealthy, error));
-        } else if backend.agreed == Some(false)
-            && backend.health.as_ref().is_some_and(|health| health.up && health.error.is_none())
-        {
-            failures.push((
-                address,
-                Code::BackendDownElsewhere,
-                "up here, but down on other hosts",
-            ));
+        if let Some((code, reason)) = backend_failure(backend) {
+            failures.push((SocketAddr::new(backend.address, backend.port), code, reason));
         }
     }
     backends(&frontend.name, &failures, frontend.backends.len())
+}
+
+/// The code and the reason of a backend's failure, unless only a probe has found it.
+fn backend_failure(backend: &BackendStatus) -> Option<(Code, &str)> {
+    if let Some(code) = backend.connections.cause
+        && let Some(reason) = &backend.reason
+    {
+        return Some((code, reason));
+    }
+
+    // A frontend that fails open keeps its unhealthy backends ready.
+    let health = backend.health.as_ref()?;
+    if !health.up {
+        return Some((Code::BackendUnhealthy, health.error.as_deref()?));
+    }
+
+    let is_down_elsewhere = backend.agreed == Some(false);
+    if is_down_elsewhere && health.error.is_none() {
+        return Some((Code::BackendDownElsewhere, "up here, but down on other hosts"));
+    }
+    None
 }
 
 pub(crate) fn proxy(status: &Status, proxy: &ProxyStatus) -> Vec<Condition> {
@@ -358,16 +371,17 @@ pub(crate) fn proxy(status: &Status, proxy: &ProxyStatus) -> Vec<Condition> {
 fn proxied_backends(proxy: &ProxyStatus) -> Vec<Condition> {
     let mut failures = Vec::new();
     for backend in &proxy.backends {
-        let (code, error) = match &backend.health {
-            Some(health) if !health.up => {
-                (Code::BackendUnhealthy, health.error.as_deref().or(backend.reason.as_deref()))
+        if let Some(health) = &backend.health
+            && !health.up
+        {
+            if let Some(error) = health.error.as_deref().or(backend.reason.as_deref()) {
+                failures.push((backend.address, Code::BackendUnhealthy, error));
             }
-            _ if backend.state == BackendState::NotReady => {
-                (Code::ProxyLoop, backend.reason.as_deref())
-            }
-            _ => continue,
-        };
-        failures.extend(error.map(|error| (backend.address, code, error)));
+        } else if backend.state == BackendState::NotReady
+            && let Some(reason) = backend.reason.as_deref()
+        {
+            failures.push((backend.address, Code::ProxyLoop, reason));
+        }
     }
     backends(&proxy.name, &failures, proxy.backends.len())
 }

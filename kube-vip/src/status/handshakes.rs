@@ -75,11 +75,17 @@ pub(super) fn render(out: &mut String, frontends: &[FrontendStatus], style: Styl
             let name =
                 format!("{}/{}", SocketAddr::new(backend.address, backend.port), frontend.protocol);
             let has_failed = counts.refused + counts.unanswered + counts.incomplete > 0;
+            if !has_failed && !style.wide {
+                continue;
+            }
 
-            if (style.wide || has_failed) && listed.insert(name.clone()) {
-                let withheld = Cell::right(&counts.withheld);
-                let counts = counts.outcomes().map(|(_, count)| Cell::right(&count));
-                table.row([Cell::plain(name)].into_iter().chain(counts).chain([withheld]));
+            // Several frontends can share a backend.
+            let is_new = listed.insert(name.clone());
+            if is_new {
+                let mut row = vec![Cell::plain(name)];
+                row.extend(counts.outcomes().map(|(_, count)| Cell::right(&count)));
+                row.push(Cell::right(&counts.withheld));
+                table.row(row);
             }
         }
     }

@@ -205,7 +205,9 @@ async fn serve(socket: Arc<TcpListener>, endpoints: Endpoints, source: Source) {
 /// Serves one connection, and closes it if its first request does not come in time. Local clients see all details.
 async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idle: IdleSince) {
     let endpoints = match endpoints {
-        Endpoints::Public if local_and_peer_ip(&stream).is_some_and(is_one_host) => Endpoints::All,
+        Endpoints::Public if local_and_peer_ip(&stream).is_some_and(is_local_client) => {
+            Endpoints::All
+        }
         endpoints => endpoints,
     };
 
@@ -244,7 +246,7 @@ fn local_and_peer_ip(stream: &TcpStream) -> Option<[IpAddr; 2]> {
 }
 
 /// Whether the client is local: it uses loopback or the server's own address.
-fn is_one_host(ends: [IpAddr; 2]) -> bool {
+fn is_local_client(ends: [IpAddr; 2]) -> bool {
     let [own, other] = ends.map(|end| end.to_canonical());
     own == other || other.is_loopback()
 }
@@ -434,7 +436,8 @@ mod tests {
         let well = AgentHealth::default();
         let unready = AgentHealth { unready: line("no leader"), ..AgentHealth::default() };
         let broken = AgentHealth { broken: line("eth0: no\nprogram"), unready: line("too") };
-        let (ok, busy) = ((200, "OK"), (503, "the agent is busy with a change\n"));
+        let ok = (200, "OK");
+        let busy = (503, "the agent is busy with a change\n");
         for (verdict, silent, healthz, readyz) in [
             (Some(well), 0, ok, ok),
             (Some(unready), 0, ok, (503, "no leader\n")),
@@ -499,10 +502,10 @@ mod tests {
         }
         served.abort();
         let ends = |own: &str, other: &str| [own, other].map(|end| end.parse().unwrap());
-        assert!(is_one_host(ends("::ffff:10.0.0.1", "10.0.0.1")));
-        assert!(is_one_host(ends("fd00::1", "fd00::1")));
-        assert!(!is_one_host(ends("10.0.0.1", "::ffff:10.0.0.2")));
-        assert!(!is_one_host(ends("fd00::1", "fd00::2")));
+        assert!(is_local_client(ends("::ffff:10.0.0.1", "10.0.0.1")));
+        assert!(is_local_client(ends("fd00::1", "fd00::1")));
+        assert!(!is_local_client(ends("10.0.0.1", "::ffff:10.0.0.2")));
+        assert!(!is_local_client(ends("fd00::1", "fd00::2")));
     }
 
     #[tokio::test]

@@ -14,16 +14,12 @@ pub(crate) fn conditions(config: &Config, links: &BTreeMap<String, Link>) -> Vec
             continue;
         };
 
-        let has_group = config
-            .election
-            .vrrp_groups()
-            .iter()
-            .any(|group| group.interface.as_deref() == Some(name));
-        let code = if *name == config.interface || has_group {
-            Code::LinkDown
-        } else {
-            Code::OtherLinkDown
-        };
+        let vrrp_groups = config.election.vrrp_groups();
+        let has_vrrp_group =
+            vrrp_groups.iter().any(|group| group.interface.as_deref() == Some(name));
+        let is_main_interface = *name == config.interface;
+        let code =
+            if is_main_interface || has_vrrp_group { Code::LinkDown } else { Code::OtherLinkDown };
 
         if !link.up {
             found.push(code.condition(

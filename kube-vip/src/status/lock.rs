@@ -68,21 +68,26 @@ impl InstanceLock {
     /// Locks the instance name without blocking.
     pub fn acquire(dir: &Path, instance: &str) -> Result<Self, LockError> {
         let path = dir.join(format!("{instance}.lock"));
-        let lock = Lock::acquire(path.clone(), Some(instance))?.map_err(|mut holder| {
-            // The PID in the file may belong to a container's PID namespace.
-            if let Some(marker) = marker_address(&path)
-                && let MarkerOwner::Root(pid) = marker_owner(&marker)
-            {
-                holder.pid = pid;
+        let lock = match Lock::acquire(path.clone(), Some(instance))? {
+            Ok(lock) => lock,
+            Err(mut holder) => {
+                // The PID in the file may belong to a container's PID namespace.
+                if let Some(marker) = marker_address(&path)
+                    && let MarkerOwner::Root(pid) = marker_owner(&marker)
+                {
+                    holder.pid = pid;
+                }
+                return Err(LockError::InstanceTaken { instance: instance.to_owned(), holder });
             }
-            LockError::InstanceTaken { instance: instance.to_owned(), holder }
-        })?;
+        };
 
-        let marker = bind_marker(&path).map_err(|pid| LockError::InstanceTaken {
-            instance: instance.to_owned(),
-            holder: Holder { instance: instance.to_owned(), pid },
-        })?;
-        Ok(Self { _marker: marker, _lock: lock })
+        match bind_marker(&path) {
+            Ok(marker) => Ok(Self { _marker: marker, _lock: lock }),
+            Err(MarkerTaken { pid }) => {
+                let holder = Holder { instance: instance.to_owned(), pid };
+                Err(LockError::InstanceTaken { instance: instance.to_owned(), holder })
+            }
+        }
     }
 }
 
@@ -92,9 +97,15 @@ const BACKLOG: i32 = 16;
 /// The marker socket may close between a failed bind and the check of its owner.
 const BIND_ATTEMPTS: usize = 3;
 
+/// Another agent has bound the marker socket.
+struct MarkerTaken {
+    /// Its PID, if visible.
+    pid: Option<u32>,
+}
+
 /// Binds the abstract socket that marks the name as taken. Returns `None` if that is impossible, leaving only the
-/// file lock. The error holds the current owner's PID, if visible.
-fn bind_marker(path: &Path) -> Result<Option<Socket>, Option<u32>> {
+/// file lock.
+fn bind_marker(path: &Path) -> Result<Option<Socket>, MarkerTaken> {
     let Some(address) = marker_address(path) else { return Ok(None) };
 
     for _ in 0..BIND_ATTEMPTS {
@@ -106,9 +117,10 @@ fn bind_marker(path: &Path) -> Result<Option<Socket>, Option<u32>> {
         }
 
         match marker_owner(&address) {
-            MarkerOwner::Root(pid) => return Err(pid),
+            MarkerOwner::Root(pid) => return Err(MarkerTaken { pid }),
             // Any user can bind an abstract socket, so only root's may block startup.
             MarkerOwner::Unprivileged => return Ok(None),
+            // The address is free again, so try once more.
             MarkerOwner::Closed => {}
         }
     }
@@ -239,13 +251,7 @@ impl Lock {
     /// Locks the file at `path`, and writes `instance` and the PID into it. The inner error is the current holder.
     fn try_acquire(path: &Path, instance: Option<&str>) -> io::Result<Result<File, Holder>> {
         loop {
-            let mut file = match (run_dir::open(path), path.parent()) {
-                (Err(error), Some(dir)) if error.kind() == io::ErrorKind::NotFound => {
-                    run_dir::make(dir)?;
-                    run_dir::open(path)?
-                }
-                (file, _) => file?,
-            };
+            let mut file = open_creating_dir(path)?;
 
             match file.try_lock() {
                 Ok(()) => {}
@@ -283,6 +289,20 @@ impl Drop for Lock {
     }
 }
 
+/// Opens a lock file, after creating its directory if that is missing.
+fn open_creating_dir(path: &Path) -> io::Result<File> {
+    let opened = run_dir::open(path);
+    if let Err(error) = &opened
+        && error.kind() == io::ErrorKind::NotFound
+        && let Some(dir) = path.parent()
+    {
+        run_dir::make(dir)?;
+        return run_dir::open(path);
+    }
+    opened
+}
+
+/// Whether `path` still names the open `file`.
 fn is_at(file: &File, path: &Path) -> bool {
     match (file.metadata(), fs::metadata(path)) {
         (Ok(ours), Ok(there)) => (ours.dev(), ours.ino()) == (there.dev(), there.ino()),

@@ -216,11 +216,13 @@ async fn send_brief(mut stream: UnixStream, reply: Reply) {
     let Reply::Long(status) = reply else { return send_reply(stream, reply).await };
     let mut brief = pin!(Brief::of(*status));
     loop {
-        match tokio::time::timeout(IO_TIMEOUT / 5, &mut brief).await {
-            Ok(brief) => return send(stream, brief).await,
-            // White space tells the client that a busy agent has not hung.
-            Err(_) if stream.write_all(b" ").await.is_ok() => {}
-            Err(_) => return,
+        if let Ok(brief) = tokio::time::timeout(IO_TIMEOUT / 5, &mut brief).await {
+            return send(stream, brief).await;
+        }
+
+        // White space tells the client that a busy agent has not hung.
+        if stream.write_all(b" ").await.is_err() {
+            return;
         }
     }
 }

@@ -20,13 +20,7 @@ const PARAMETERS: &str = ".forwarding";
 pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for path in files(dir)? {
-        let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
-        let Some(stem) = [SOCKET, LOCK, PARAMETERS].iter().find_map(|end| name.strip_suffix(*end))
-        else {
-            continue;
-        };
-        let is_vip_lock = name.starts_with(VIP) && name.ends_with(LOCK);
-        let name = if is_vip_lock { holder(&path) } else { stem.to_owned() };
+        let Some(name) = instance_of(&path) else { continue };
 
         // Dot files are temporary sockets that have not been renamed yet.
         if !name.is_empty() && !name.starts_with('.') {
@@ -36,17 +30,26 @@ pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
     Ok(names)
 }
 
+/// The instance that a socket, lock or sysctl record belongs to; `None` for any other file.
+fn instance_of(path: &Path) -> Option<String> {
+    let file_name = path.file_name()?.to_str()?;
+    let is_vip_lock = file_name.starts_with(VIP) && file_name.ends_with(LOCK);
+    if is_vip_lock {
+        return Some(holder(path));
+    }
+
+    let stem =
+        [SOCKET, LOCK, PARAMETERS].iter().find_map(|suffix| file_name.strip_suffix(*suffix))?;
+    Some(stem.to_owned())
+}
+
 /// Removes a stopped instance's socket and VIP locks. Returns the result for each file.
 pub fn remove_left(dir: &Path, instance: &str) -> io::Result<Vec<(PathBuf, Result<(), String>)>> {
     let mut done = Vec::new();
     for path in files(dir)? {
-        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let vip = name.strip_prefix(VIP).and_then(|name| name.strip_suffix(LOCK));
-        let vip: Option<IpAddr> = vip.and_then(|vip| vip.parse().ok());
-
         let result = if path == socket::path(dir, instance) {
             fs::remove_file(&path).map_err(|error| error.to_string())
-        } else if let Some(vip) = vip
+        } else if let Some(vip) = locked_vip(&path)
             && holder(&path) == instance
         {
             // Dropping the lock removes its file.
@@ -57,6 +60,12 @@ pub fn remove_left(dir: &Path, instance: &str) -> io::Result<Vec<(PathBuf, Resul
         done.push((path, result));
     }
     Ok(done)
+}
+
+/// The address in the name of a VIP's lock file; `None` for any other file.
+fn locked_vip(path: &Path) -> Option<IpAddr> {
+    let file_name = path.file_name()?.to_str()?;
+    file_name.strip_prefix(VIP)?.strip_suffix(LOCK)?.parse().ok()
 }
 
 fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {

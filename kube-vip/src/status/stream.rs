@@ -121,9 +121,11 @@ mod tests {
         whole.host = LISTS.to_owned();
         assert!(!whole.vips.is_empty() && !whole.frontends.is_empty());
         let head = Status { vips: vec![], services: vec![], frontends: vec![], ..whole.clone() };
-        let (vips, services) = (twice(&mut whole.vips), twice(&mut whole.services));
+        let vips = twice(&mut whole.vips);
+        let services = twice(&mut whole.services);
         let long = LongStatus { head, vips, services, frontends: twice(&mut whole.frontends) };
-        let (mut sent, mut printed) = (Vec::new(), Vec::new());
+        let mut sent = Vec::new();
+        let mut printed = Vec::new();
         long.write(&mut sent).await.unwrap();
         assert_eq!(sent, serde_json::to_vec(&Answer::Status(whole.clone().into())).unwrap());
         copy(&sent[..], &mut printed).unwrap().unwrap();

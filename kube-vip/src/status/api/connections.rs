@@ -22,6 +22,9 @@ const EVENT_WINDOW: Duration = Duration::from_secs(15);
 /// Failures with shorter gaps are reported once.
 const EPISODE_GAP: Duration = Duration::from_secs(60);
 
+/// Stands in for a frontend name where the fault is the node's own.
+const THIS_NODE: &str = "";
+
 /// A period in which one Service fails for one reason.
 struct Episode {
     since: Instant,
@@ -53,7 +56,7 @@ struct Failure {
 pub(crate) struct ConnectionEvents {
     /// By the Service's UID and the event's reason.
     episodes: BTreeMap<(Arc<str>, &'static str), Episode>,
-    /// The last logged message, by frontend name. The node's own fault has an empty name.
+    /// The last logged message, by frontend name or [`THIS_NODE`].
     logged: BTreeMap<String, String>,
 }
 
@@ -71,7 +74,7 @@ impl ConnectionEvents {
         let now = Instant::now();
         let mut messages = BTreeMap::new();
         if let Some(fault) = monitor.node_fault() {
-            messages.insert(String::new(), fault.summary());
+            messages.insert(THIS_NODE.to_owned(), fault.summary());
         }
 
         let failures = all_failures(monitor, &inputs, is_off_link);
@@ -81,7 +84,8 @@ impl ConnectionEvents {
             let Some(service) = inputs.service(port) else { continue };
 
             let episode = self.extend_episode(&service.uid, reason, now);
-            if episode.is_event_due(now) && (is_local || desired.news.contains_key(&service.name)) {
+            let is_reporter = is_local || desired.news.contains_key(&service.name);
+            if episode.is_event_due(now) && is_reporter {
                 episode.has_event = true;
                 let about =
                     Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) };
@@ -117,7 +121,7 @@ impl ConnectionEvents {
 
         for name in self.logged.keys().filter(|name| !messages.contains_key(*name)) {
             match name.as_str() {
-                "" => info!("forwarding to Pods no longer fails"),
+                THIS_NODE => info!("forwarding to Pods no longer fails"),
                 frontend => info!(frontend, "no backend fails its probes any more"),
             }
         }
@@ -134,11 +138,10 @@ fn all_failures<'a>(
 ) -> BTreeMap<&'a str, Failure> {
     let mut failures = failures(inputs, &monitor.verdicts());
     for (port, has_retries) in monitor.incomplete_ports() {
-        // On the address's own network, the likelier cause is a scan.
         let is_off_link = is_off_link(port.address().ip());
-        if (is_off_link || has_retries)
-            && let Some(failure) = lost_replies(inputs, port, is_off_link)
-        {
+        // On the address's own network, a scan is the likelier cause unless clients retry.
+        let is_likely_scan = !is_off_link && !has_retries;
+        if !is_likely_scan && let Some(failure) = lost_replies(inputs, port, is_off_link) {
             failures.entry(inputs.name(port)).or_insert(failure);
         }
     }
@@ -158,11 +161,12 @@ fn failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Fa
         });
     }
 
-    let mut alarms = BTreeMap::<_, Vec<_>>::new();
+    // A backend's failure replaces the fallback to the service proxy.
+    let mut failing_ports = BTreeMap::<_, Vec<_>>::new();
     for (port, _) in verdicts.alarms() {
-        alarms.entry(inputs.name(port)).or_default().push(port);
+        failing_ports.entry(inputs.name(port)).or_default().push(port);
     }
-    for (name, ports) in alarms {
+    for (name, ports) in failing_ports {
         if let Some((reason, note)) = verdicts.condition(inputs, ports.iter().copied()) {
             all.insert(name, Failure { port: ports[0], reason, note, is_local: false });
         }

@@ -26,7 +26,7 @@ pub(super) struct EventState {
     vips: CowMap<IpAddr, Vip>,
     services: CowMap<Name, Arc<Service>>,
     /// Current problems by Service.
-    conditions: BTreeMap<Name, Problems>,
+    problems: BTreeMap<Name, Problems>,
 }
 
 /// When each problem began; `None` once it has been reported.
@@ -38,7 +38,7 @@ impl EventState {
             node: node.to_owned(),
             vips: CowMap::default(),
             services: CowMap::default(),
-            conditions: BTreeMap::new(),
+            problems: BTreeMap::new(),
         }
     }
 
@@ -63,8 +63,9 @@ impl EventState {
 
         for name in self.affected_services(&old_services, &taken) {
             let old_service = old_services.get(&name);
-            let old_problems = self.conditions.remove(&name);
+            let old_problems = self.problems.remove(&name);
             let Some(service) = services.get(&name) else {
+                // This node no longer reports on the Service.
                 if leaving
                     && let Some(old_service) = old_service
                     && let Some(event) = self.release_event(old_service, &old_vips)
@@ -80,13 +81,14 @@ impl EventState {
                 emit(event);
             }
 
-            let known = match old_service {
-                Some(_) => old_problems.unwrap_or_default(),
-                None => Problems::new(),
+            let known_problems = if old_service.is_some() {
+                old_problems.unwrap_or_default()
+            } else {
+                Problems::new()
             };
-            let problems = report_problems(known, service, now, &mut emit);
+            let problems = report_problems(known_problems, service, now, &mut emit);
             if !problems.is_empty() {
-                self.conditions.insert(name, problems);
+                self.problems.insert(name, problems);
             }
         }
     }
@@ -98,7 +100,7 @@ impl EventState {
         taken: &BTreeSet<IpAddr>,
     ) -> BTreeSet<Name> {
         let changed = old_services.changes(&self.services).map(|change| change.key.clone());
-        let mut names: BTreeSet<Name> = changed.chain(self.conditions.keys().cloned()).collect();
+        let mut names: BTreeSet<Name> = changed.chain(self.problems.keys().cloned()).collect();
 
         if !taken.is_empty() {
             for service in self.services.values() {
@@ -152,7 +154,7 @@ impl EventState {
 
     /// Time until the next pending problem is due to be reported.
     pub(super) fn settles_in(&self, now: Instant) -> Option<Duration> {
-        let pending = self.conditions.values().flat_map(|problems| problems.values().flatten());
+        let pending = self.problems.values().flat_map(|problems| problems.values().flatten());
         pending.map(|since| (*since + GRACE_PERIOD).duration_since(now)).min()
     }
 
@@ -213,8 +215,9 @@ fn report_problems(
     known.retain(|condition, _| service.troubles.contains(condition));
 
     for condition in &service.troubles {
-        let since = known.entry(condition.clone()).or_insert(Some(now));
-        let is_due = since.is_some_and(|since| now.duration_since(since) >= GRACE_PERIOD);
+        let unreported_since = known.entry(condition.clone()).or_insert(Some(now));
+        let is_due =
+            unreported_since.is_some_and(|since| now.duration_since(since) >= GRACE_PERIOD);
         if !is_due {
             continue;
         }
@@ -228,7 +231,7 @@ fn report_problems(
         };
         let is_reported = emit(event);
         if is_reported {
-            *since = None;
+            *unreported_since = None;
         }
     }
     known
@@ -358,7 +361,8 @@ mod tests {
 
     #[test]
     fn each_service_transition_is_reported_once() {
-        let (mut event_state, start) = (EventState::new("n1"), Instant::now());
+        let mut event_state = EventState::new("n1");
+        let start = Instant::now();
         let mut at = |seconds, news: &[Service], leaving| {
             let now = start + Duration::from_secs(seconds);
             emit(&mut event_state, news, (now, usize::MAX), leaving)
@@ -382,7 +386,8 @@ mod tests {
 
     #[test]
     fn a_condition_is_reported_once_it_has_lasted() {
-        let (mut event_state, start) = (EventState::new("n1"), Instant::now());
+        let mut event_state = EventState::new("n1");
+        let start = Instant::now();
         assert_eq!(event_state.settles_in(start), None);
         let wrong = [news("1", &[], &[("AddressRefused", false)])];
         emit(&mut event_state, &wrong, (start, 1), false);
@@ -393,7 +398,8 @@ mod tests {
 
     #[test]
     fn conditions_of_many_services_are_reported_gradually() {
-        let (mut event_state, start) = (EventState::new("n1"), Instant::now());
+        let mut event_state = EventState::new("n1");
+        let start = Instant::now();
         let many = vec![news("1", &[], &[("AddressRefused", false)]); 1000];
         let mut events = Vec::new();
         for seconds in 0..30 {
@@ -406,7 +412,8 @@ mod tests {
 
     #[test]
     fn a_conflict_is_reported_to_the_services_of_its_address() {
-        let (mut event_state, now) = (EventState::new("n1"), Instant::now());
+        let mut event_state = EventState::new("n1");
+        let now = Instant::now();
         let services = ["10.0.0.9", "10.0.0.8"].map(|vip| news("1", &[vip], &[]));
         let claim = |last| Claim {
             address: [10, 0, 0, last].into(),

@@ -7,6 +7,7 @@ use kube_vip_kubernetes::events::{Event, Subject};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use crate::config::Peer;
 use crate::plan;
 use crate::view::{Probe, View};
 
@@ -28,14 +29,9 @@ impl PathEvents {
         let mut degraded = BTreeMap::new();
         for peer in &view.config.remote_peers {
             let before = self.degraded.get(&peer.id);
-            let mut probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
-            let peer_answers = probes.all(|probe| matches!(probe, Probe::Answered(_)));
-
-            let mut current = [true, false]
-                .into_iter()
-                .find_map(|is_ipv4| plan::path_degradation(view, peer, is_ipv4));
+            let mut current = degradation(view, peer);
             // Keep a path degraded while its peer is down.
-            if current.is_none() && !peer_answers {
+            if current.is_none() && !answers_all_probes(view, peer) {
                 current = before.cloned();
             }
 
@@ -57,9 +53,9 @@ impl PathEvents {
     fn update(&mut self, degraded: BTreeMap<String, String>, now: Instant) -> Option<Event> {
         self.degraded = degraded;
 
-        let new = self.degraded.iter().find(|(peer, _)| !self.reported.contains(*peer));
+        let unreported = self.degraded.iter().find(|(peer, _)| !self.reported.contains(*peer));
         let is_restored = self.degraded.is_empty() && !self.reported.is_empty();
-        if new.is_none() && !is_restored {
+        if unreported.is_none() && !is_restored {
             self.due = None;
             return None;
         }
@@ -70,7 +66,7 @@ impl PathEvents {
         }
         self.due = None;
 
-        let (reason, note) = match new {
+        let (reason, note) = match unreported {
             Some((_, text)) => {
                 ("PathDegraded", format!("{text} (peers affected: {})", self.degraded.len()))
             }
@@ -80,7 +76,7 @@ impl PathEvents {
 
         Some(Event {
             about: Subject::Node,
-            warning: new.is_some(),
+            warning: unreported.is_some(),
             reason,
             action: "Forward",
             note,
@@ -93,13 +89,24 @@ impl PathEvents {
     }
 }
 
+/// Describes how the IPv4 path to a peer is degraded, or else the IPv6 path.
+fn degradation(view: &View, peer: &Peer) -> Option<String> {
+    [true, false].into_iter().find_map(|is_ipv4| plan::path_degradation(view, peer, is_ipv4))
+}
+
+fn answers_all_probes(view: &View, peer: &Peer) -> bool {
+    let mut probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
+    probes.all(|probe| matches!(probe, Probe::Answered(_)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn paths_that_degrade_together_make_one_event() {
-        let (mut events, start) = (PathEvents::default(), Instant::now());
+        let mut events = PathEvents::default();
+        let start = Instant::now();
         let mut at = |seconds, peers: &[&str]| {
             let degraded = peers.iter().map(|it| ((*it).to_owned(), "blocked".to_owned()));
             let event = events.update(degraded.collect(), start + Duration::from_secs(seconds));

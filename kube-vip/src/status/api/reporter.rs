@@ -71,8 +71,8 @@ impl Reporter {
             labels.set(plan::service_labels(view, desired));
         }
         if let Some(label) = &self.label {
-            let mut vips = desired.dataplane.vips.iter();
-            label.set(vips.find(|(_, vip)| vip.grant.is_some()).map(|(address, _)| *address));
+            let first_owned = desired.dataplane.vips.iter().find(|(_, vip)| vip.grant.is_some());
+            label.set(first_owned.map(|(address, _)| *address));
         }
         if let Some(statuses) = &self.statuses {
             statuses.set(&desired.statuses);

@@ -9,7 +9,7 @@ use kube_vip_kubernetes::events::{Event, Subject};
 use crate::drivers::announce::bgp::SessionReport;
 
 /// Grace period before a session that was never established is reported as down.
-const FIRST_ATTEMPTS: Duration = Duration::from_secs(3);
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct SessionEvents {
@@ -33,7 +33,7 @@ impl SessionEvents {
             let (reason, note) = if is_up {
                 ("BGPSessionUp", format!("the session with {router} is established"))
             } else if let Some(error) = error
-                && (was_up.is_some() || since.elapsed() >= FIRST_ATTEMPTS)
+                && (was_up.is_some() || since.elapsed() >= STARTUP_GRACE_PERIOD)
             {
                 ("BGPSessionDown", format!("no session with {router}: {error}"))
             } else {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Code, Condition, HOST};
+use crate::status::Topic;
 
 /// A fault that affects every Service would otherwise hide all others.
 const MAX_PER_TOPIC: usize = 10;
@@ -13,25 +14,17 @@ impl Condition {
         conditions.sort();
         conditions.dedup();
 
-        // Conditions are numbered within their code, so that the first of every code precedes the second of any.
-        let mut occurrences = BTreeMap::new();
-        let mut by_topic = BTreeMap::<_, Vec<_>>::new();
-        for condition in conditions {
-            let occurrence = occurrences.entry(condition.code).or_insert(0);
-            *occurrence += 1;
-            by_topic.entry(condition.topic).or_default().push((*occurrence, condition));
-        }
-
         let mut kept = Vec::new();
         let mut notes = Vec::new();
-        for (topic, mut all) in by_topic {
-            if all.len() > MAX_PER_TOPIC {
+        for (topic, mut numbered) in number_by_topic(conditions) {
+            if numbered.len() > MAX_PER_TOPIC {
                 let message = format!("only {MAX_PER_TOPIC} are listed, some of each kind");
                 notes.push(Code::NotAllListed.about(HOST, message).under(topic));
             }
 
-            all.sort();
-            kept.extend(all.into_iter().take(MAX_PER_TOPIC).map(|(_, condition)| condition));
+            // The first of every code precedes the second of any.
+            numbered.sort();
+            kept.extend(numbered.into_iter().take(MAX_PER_TOPIC).map(|(_, condition)| condition));
         }
 
         kept.sort();
@@ -40,4 +33,16 @@ impl Condition {
         kept.extend(notes);
         kept
     }
+}
+
+/// Groups conditions by topic, each after its ordinal number among those with the same code.
+fn number_by_topic(conditions: Vec<Condition>) -> BTreeMap<Topic, Vec<(u32, Condition)>> {
+    let mut counts_by_code = BTreeMap::new();
+    let mut by_topic = BTreeMap::<_, Vec<_>>::new();
+    for condition in conditions {
+        let count = counts_by_code.entry(condition.code).or_insert(0);
+        *count += 1;
+        by_topic.entry(condition.topic).or_default().push((*count, condition));
+    }
+    by_topic
 }

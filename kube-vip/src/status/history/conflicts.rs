@@ -90,13 +90,15 @@ mod tests {
     use super::*;
 
     fn claim(last: u8) -> Claim {
-        let (address, mac) = ([10, 0, 0, 100].into(), Mac([2, 0, 0, 0, 0, last]));
+        let address = [10, 0, 0, 100].into();
+        let mac = Mac([2, 0, 0, 0, 0, last]);
         Claim { address, mac, interface: "eth0".into(), by: "ARP" }
     }
 
     #[test]
     fn a_vip_is_defended_at_most_once_in_ten_seconds() {
-        let (mut conflicts, start) = (Conflicts::default(), Instant::now());
+        let mut conflicts = Conflicts::default();
+        let start = Instant::now();
         let mut at =
             |seconds, who| conflicts.note(claim(who), false, start + Duration::from_secs(seconds));
         assert_eq!(
@@ -110,7 +112,8 @@ mod tests {
 
     #[test]
     fn a_vip_is_not_defended_against_peers() {
-        let (mut conflicts, now) = (Conflicts::default(), Instant::now());
+        let mut conflicts = Conflicts::default();
+        let now = Instant::now();
         assert!(!conflicts.note(claim(1), true, now));
         assert_eq!(conflicts.of(claim(1).address, now).count(), 1);
         assert!(conflicts.note(claim(2), false, now), "a stranger is answered all the same");
@@ -118,7 +121,8 @@ mod tests {
 
     #[test]
     fn claims_expire_and_are_limited() {
-        let (mut conflicts, start) = (Conflicts::default(), Instant::now());
+        let mut conflicts = Conflicts::default();
+        let start = Instant::now();
         for who in 0..=u8::MAX {
             conflicts.note(claim(who), false, start);
         }

@@ -46,29 +46,25 @@ impl Owners {
                 continue;
             };
 
-            let mut known = self.records.get(address).copied().unwrap_or_default();
+            let mut record = self.records.get(address).copied().unwrap_or_default();
             // A period without an owner is not a transition.
-            if vip.owner.is_some() && vip.owner != known.owner {
-                if let Some((from, to)) = known.owner.zip(vip.owner) {
-                    known.changes.transitions += 1;
-                    let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-                    self.failovers.truncate(MAX_FAILOVERS - 1);
-                    self.failovers.push_front(FailoverStatus {
-                        address: *address,
-                        from: from.to_string(),
-                        to: to.to_string(),
-                        time,
-                    });
+            if let Some(owner) = vip.owner {
+                if let Some(last_owner) = record.owner
+                    && last_owner != owner
+                {
+                    record.changes.transitions += 1;
+                    add_failover(&mut self.failovers, *address, last_owner, owner);
                 }
-                known.owner = vip.owner;
+                record.owner = Some(owner);
             }
 
             // Only the owner has a grant, so a new epoch is a takeover by this host.
             let epoch = vip.grant.map(|grant| grant.epoch);
-            if epoch.is_some() && epoch != known.epoch {
-                known.changes.takeovers += 1;
+            if epoch.is_some() && epoch != record.epoch {
+                record.changes.takeovers += 1;
             }
-            self.records.insert(*address, OwnerRecord { epoch, ..known });
+            record.epoch = epoch;
+            self.records.insert(*address, record);
         }
 
         self.vips = vips.clone();
@@ -77,6 +73,23 @@ impl Owners {
     pub fn changes(&self, address: &IpAddr) -> Changes {
         self.records.get(address).map_or_else(Changes::default, |known| known.changes)
     }
+}
+
+/// Puts a failover that happens now first, and drops the oldest if the list is full.
+fn add_failover(
+    failovers: &mut VecDeque<FailoverStatus>,
+    address: IpAddr,
+    from: Symbol,
+    to: Symbol,
+) {
+    let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    failovers.truncate(MAX_FAILOVERS - 1);
+    failovers.push_front(FailoverStatus {
+        address,
+        from: from.to_string(),
+        to: to.to_string(),
+        time,
+    });
 }
 
 #[cfg(test)]
@@ -89,7 +102,8 @@ mod tests {
         let address = IpAddr::from([10, 0, 0, 100]);
         let mut owners = Owners::default();
         let mut after = |owner: Option<&str>, epoch: Option<u64>| {
-            let (owner, grant) = (owner.map(Symbol::from), epoch.map(|epoch| Grant { epoch }));
+            let owner = owner.map(Symbol::from);
+            let grant = epoch.map(|epoch| Grant { epoch });
             let vip = Vip { grant, owner, ..Vip::default() };
             owners.note(&[(address, vip)].into());
             let Changes { transitions, takeovers } = owners.changes(&address);

@@ -12,12 +12,13 @@ use crate::view::{Hop, Mac};
 pub(crate) struct PeerMacs(BTreeMap<IpAddr, (Mac, String)>);
 
 impl PeerMacs {
+    /// Records the peer behind each resolved neighbour. Any other hop keeps its last known entry.
     pub(crate) fn update(&mut self, hops: &BTreeMap<IpAddr, Hop>, senders: &BTreeMap<Mac, String>) {
-        let mut old = std::mem::take(&mut self.0);
+        let mut last_known = std::mem::take(&mut self.0);
         for (address, hop) in hops {
             let peer = match hop {
                 Hop::Neighbour { mac, .. } => senders.get(mac).map(|id| (*mac, id.clone())),
-                _ => old.remove(address),
+                _ => last_known.remove(address),
             };
             if let Some(peer) = peer {
                 self.0.insert(*address, peer);

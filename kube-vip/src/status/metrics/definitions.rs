@@ -261,6 +261,7 @@ impl Definition {
             FEATURE_PROBLEMS,
         ]);
         all.extend(features::ALL.iter().flat_map(|feature| (feature.gauges)()).map(Self::of_gauge));
+        // The process metrics go last; the others keep their order.
         all.sort_by_key(|metric| metric.name.starts_with("process_"));
         all
     }

@@ -17,9 +17,8 @@ use self::definitions::{
 pub use self::definitions::{Definition, Kind, Metric};
 use super::host::ServerReport;
 use super::{
-    BackendState, BackendStatus, Condition, DataPlaneKind, EgressMode, FrontendStatus,
-    HandshakeStatus, ProxyStatus, QuorumRole, RouterStatus, SessionState, Status, UplinkStatus,
-    VipStatus, XdpMode,
+    BackendState, BackendStatus, Condition, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus,
+    QuorumRole, RouterStatus, SessionState, Status, UplinkStatus, VipStatus, XdpMode,
 };
 use crate::features;
 
@@ -239,23 +238,33 @@ fn elected_vips(status: &Status) -> impl Iterator<Item = &VipStatus> {
     status.vips.iter().filter(|vip| vip.route.as_ref().is_none_or(|route| !route.everyone))
 }
 
+#[derive(Default)]
+struct LeaseSummary {
+    is_owned: bool,
+    transitions: u64,
+}
+
 /// All VIPs of a Kubernetes Lease have one owner; elsewhere each VIP has a lease of its own.
 fn leases(page: &Page, status: &Status) -> prometheus::Result<()> {
-    let mut leases: BTreeMap<String, (bool, u64)> = BTreeMap::new();
+    let mut leases: BTreeMap<String, LeaseSummary> = BTreeMap::new();
     for vip in elected_vips(status) {
-        let lease = vip.lease_name.as_ref().and_then(|lease| lease.rsplit('/').next());
-        let name = lease.map_or_else(|| vip.address.to_string(), str::to_owned);
-        let (owned, transitions) = leases.entry(name).or_default();
-        *owned |= vip.owned;
-        *transitions = vip.transitions.max(*transitions);
+        let lease = leases.entry(lease_label(vip)).or_default();
+        lease.is_owned |= vip.owned;
+        lease.transitions = lease.transitions.max(vip.transitions);
     }
 
     let node = status.host.as_str();
-    let owned = leases.iter().map(|(name, (owned, _))| ([node, name], bool_to_f64(*owned)));
+    let owned = leases.iter().map(|(name, lease)| ([node, name], bool_to_f64(lease.is_owned)));
     page.put(Metric::IsLeader, owned)?;
 
-    let transitions = leases.iter().map(|(name, (_, number))| ([name], *number as f64));
+    let transitions = leases.iter().map(|(name, lease)| ([name], lease.transitions as f64));
     page.put(Metric::Transitions, transitions)
+}
+
+/// The name of a VIP's Lease without its namespace; its address if it has no Lease.
+fn lease_label(vip: &VipStatus) -> String {
+    let Some(lease) = &vip.lease_name else { return vip.address.to_string() };
+    lease.rsplit('/').next().unwrap_or(lease).to_owned()
 }
 
 fn services(page: &Page, status: &Status) -> prometheus::Result<()> {
@@ -371,25 +380,29 @@ fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()>
         }
     }
 
-    let handshakes = backends.iter().flat_map(|([name, protocol], backend)| {
-        let node = backend.node.as_deref().unwrap_or_default();
-        let outcomes =
-            backend.connections.handshakes.into_iter().flat_map(HandshakeStatus::outcomes);
-        outcomes
-            .map(move |(outcome, count)| ([name.as_str(), protocol, node, outcome], count as f64))
-    });
-    page.put(HANDSHAKES, handshakes)?;
-
-    let withheld = backends.iter().filter_map(|([name, protocol], backend)| {
-        let node = backend.node.as_deref().unwrap_or_default();
-        Some(([name.as_str(), protocol, node], backend.connections.handshakes?.withheld as f64))
-    });
-    page.put(REFUSALS_WITHHELD, withheld)?;
+    handshakes(page, &backends)?;
 
     page.put(Metric::BackendPackets, backend_series(&backends, |backend| backend.packets))?;
     page.put(Metric::BackendBytes, backend_series(&backends, |backend| backend.bytes))?;
     page.put(Metric::ReplyPackets, backend_series(&backends, |backend| backend.reply_packets))?;
     page.put(Metric::ReplyBytes, backend_series(&backends, |backend| backend.reply_bytes))
+}
+
+/// Adds the counts of the backends whose handshakes are counted.
+fn handshakes(page: &Page, backends: &Backends<'_>) -> prometheus::Result<()> {
+    let counted = backends.iter().filter_map(|([name, protocol], backend)| {
+        let counts = backend.connections.handshakes?;
+        let node = backend.node.as_deref().unwrap_or_default();
+        Some(([name.as_str(), protocol, node], counts))
+    });
+
+    let outcomes = counted.clone().flat_map(|([name, protocol, node], counts)| {
+        counts.outcomes().map(|(outcome, count)| ([name, protocol, node, outcome], count as f64))
+    });
+    page.put(HANDSHAKES, outcomes)?;
+
+    let withheld = counted.map(|(labels, counts)| (labels, counts.withheld as f64));
+    page.put(REFUSALS_WITHHELD, withheld)
 }
 
 fn backend_series<'a>(

@@ -87,8 +87,10 @@ fn warnings(out: &mut String, status: &Status, conditions: Option<&[Condition]>,
     };
 
     for condition in conditions {
-        // A note among the warnings counts as one.
-        let severity = condition.severity.min(Severity::Warning);
+        let severity = match condition.severity {
+            Severity::Error => Severity::Error,
+            Severity::Warning | Severity::Note => Severity::Warning,
+        };
         warning(out, severity, &condition.message, style);
     }
 }
@@ -194,7 +196,7 @@ fn services(out: &mut String, status: &Status, omitted: RowCount, style: Style) 
     let mut table = Table::new(&columns);
     table.omitted = omitted;
 
-    let count = count_formatter(status);
+    let count_cell = count_formatter(status);
     let shared: BTreeSet<IpAddr> =
         status.vips.iter().filter(|vip| is_on_every_node(vip)).map(|vip| vip.address).collect();
 
@@ -209,7 +211,7 @@ fn services(out: &mut String, status: &Status, omitted: RowCount, style: Style) 
             text_or_dash(&ports.join(" ")),
             text_or_dash(policy),
             pods_cell(service, style),
-            count(service.packets),
+            count_cell(service.packets),
             problem_cell(service.troubles.first(), style),
         ]);
 
@@ -260,13 +262,13 @@ fn frontends(
     let mut table = Table::new(&frontend_columns(servers, style));
     table.omitted = omitted;
 
-    let count = count_formatter(status);
+    let count_cell = count_formatter(status);
     for frontend in &status.frontends {
-        table.row(frontend_row(frontend, style, count));
+        table.row(frontend_row(frontend, style, count_cell));
         for backend in &frontend.backends {
             let server =
                 servers.find(&frontend.name, SocketAddr::new(backend.address, backend.port));
-            table.row(backend_row(backend, server, style, count));
+            table.row(backend_row(backend, server, style, count_cell));
         }
         if frontend.backends.is_empty() {
             table.row([blank(), Cell::plain("  no backends")]);
@@ -290,7 +292,7 @@ fn frontend_columns(servers: &ServerReport, style: Style) -> Vec<&'static str> {
 }
 
 /// A frontend's own row, which leaves the columns of backends blank.
-fn frontend_row(frontend: &FrontendStatus, style: Style, count: fn(u64) -> Cell) -> Vec<Cell> {
+fn frontend_row(frontend: &FrontendStatus, style: Style, count_cell: fn(u64) -> Cell) -> Vec<Cell> {
     let address = SocketAddr::new(frontend.address, frontend.port);
     let mut row = vec![
         Cell::plain(frontend.name.as_str()),
@@ -300,10 +302,10 @@ fn frontend_row(frontend: &FrontendStatus, style: Style, count: fn(u64) -> Cell)
         blank(),
         blank(),
         blank(),
-        count(frontend.packets),
+        count_cell(frontend.packets),
     ];
     if style.wide {
-        row.push(count(frontend.bytes));
+        row.push(count_cell(frontend.bytes));
     }
     row
 }
@@ -329,7 +331,7 @@ fn backend_row(
     backend: &BackendStatus,
     server: Option<&ServerStatus>,
     style: Style,
-    count: fn(u64) -> Cell,
+    count_cell: fn(u64) -> Cell,
 ) -> Vec<Cell> {
     let path = match backend.way {
         BackendPath::Here => "here",
@@ -347,13 +349,13 @@ fn backend_row(
         state_cell(backend.state, server),
         shared_health_cell(backend),
         Cell::right(&format!("{:.1}%", backend.share * 100.0)),
-        count(backend.packets),
+        count_cell(backend.packets),
     ];
     if style.wide {
         row.extend([
-            count(backend.bytes),
-            count(backend.reply_packets),
-            count(backend.reply_bytes),
+            count_cell(backend.bytes),
+            count_cell(backend.reply_packets),
+            count_cell(backend.reply_bytes),
             Cell::right(&backend.weight),
         ]);
     }

@@ -25,19 +25,25 @@ pub(crate) fn packet(time: Duration, frame: &CapturedFrame, comment: &str) -> Ve
     let micros = time.as_micros() as u64;
     let data = super::bytes(frame);
     let interface_id = 0;
-    let fields =
-        [interface_id, (micros >> 32) as u32, micros as u32, data.len() as u32, frame.length];
+    let time_high = (micros >> 32) as u32;
+    let time_low = micros as u32;
+    let captured_length = data.len() as u32;
+    let fields = [interface_id, time_high, time_low, captured_length, frame.length];
 
-    let mut rest = data.to_vec();
-    rest.resize(rest.len().next_multiple_of(4), 0);
+    let mut body = data.to_vec();
+    pad_to_32_bits(&mut body);
 
-    rest.put_u16_le(OPT_COMMENT);
-    rest.put_u16_le(comment.len() as u16);
-    rest.put_slice(comment.as_bytes());
-    rest.resize(rest.len().next_multiple_of(4), 0);
-    rest.put_u32_le(OPT_END);
+    body.put_u16_le(OPT_COMMENT);
+    body.put_u16_le(comment.len() as u16);
+    body.put_slice(comment.as_bytes());
+    pad_to_32_bits(&mut body);
+    body.put_u32_le(OPT_END);
 
-    block(ENHANCED_PACKET, &fields, &rest)
+    block(ENHANCED_PACKET, &fields, &body)
+}
+
+fn pad_to_32_bits(bytes: &mut Vec<u8>) {
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
 }
 
 fn block(kind: u32, fields: &[u32], rest: &[u8]) -> Vec<u8> {

@@ -63,19 +63,28 @@ fn supervisor(groups: &str) -> Supervisor {
         return Supervisor::Kubelet;
     }
 
-    // `docker-ID.scope` under systemd, `docker/ID` otherwise; Podman has `libpod-ID.scope`.
+    // Under systemd, a container is in `docker-ID.scope` or `libpod-ID.scope`.
     for (program, prefix) in [("docker", "docker-"), ("podman", "libpod-")] {
         let id = names.iter().find_map(|name| name.strip_prefix(prefix)?.strip_suffix(".scope"));
         if let Some(id) = id {
             return Supervisor::Container(program, short(id));
         }
     }
-    if let Some(id) = names.iter().skip_while(|name| **name != "docker").nth(1) {
-        return Supervisor::Container("docker", short(id));
+
+    // Without systemd, Docker uses `docker/ID`.
+    for pair in names.windows(2) {
+        if let ["docker", id] = pair {
+            return Supervisor::Container("docker", short(id));
+        }
     }
 
-    let unit = groups.lines().find_map(|line| line.rsplit('/').next()?.strip_suffix(".service"));
-    unit.map_or(Supervisor::Unknown, |unit| Supervisor::Unit(unit.to_owned()))
+    for line in groups.lines() {
+        let last_name = line.rsplit('/').next().unwrap_or_default();
+        if let Some(unit) = last_name.strip_suffix(".service") {
+            return Supervisor::Unit(unit.to_owned());
+        }
+    }
+    Supervisor::Unknown
 }
 
 fn short(id: &str) -> String {

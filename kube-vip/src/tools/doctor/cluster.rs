@@ -27,8 +27,13 @@ use crate::status::{Code, Condition, HOST, Severity};
 
 const API_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// API group and resource.
+// Resources, each after its API group. The core group has no name.
 const LEASES: (&str, &str) = ("coordination.k8s.io", "leases");
+const NODES: (&str, &str) = ("", "nodes");
+const SERVICES: (&str, &str) = ("", "services");
+const SERVICE_STATUS: (&str, &str) = ("", "services/status");
+const ENDPOINT_SLICES: (&str, &str) = ("discovery.k8s.io", "endpointslices");
+const CONFIG_MAPS: (&str, &str) = ("", "configmaps");
 
 /// Checks the cluster through its API. An unreachable server or a missing permission hides all other findings.
 pub(super) async fn check(
@@ -235,26 +240,26 @@ fn permissions(manager: &Manager, leases: &[(String, String)]) -> Vec<Permission
         require(&mut all, &["create"], LEASES, namespace, None);
     }
     if manager.control_plane.as_ref().is_some_and(|plane| plane.balancer.is_some()) {
-        require(&mut all, &["list", "watch"], ("", "nodes"), None, None);
+        require(&mut all, &["list", "watch"], NODES, None, None);
     }
 
     let Some(services) = &manager.services else { return all };
     let namespace = services.namespace.as_deref();
-    require(&mut all, &["list", "watch"], ("", "services"), namespace, None);
-    require(&mut all, &["list", "watch"], ("discovery.k8s.io", "endpointslices"), namespace, None);
+    require(&mut all, &["list", "watch"], SERVICES, namespace, None);
+    require(&mut all, &["list", "watch"], ENDPOINT_SLICES, namespace, None);
 
     if services.writes {
-        require(&mut all, &["update"], ("", "services/status"), namespace, None);
+        require(&mut all, &["update"], SERVICE_STATUS, namespace, None);
     }
     if let Some(pools) = &services.pools {
         require(
             &mut all,
             &["list", "watch"],
-            ("", "configmaps"),
+            CONFIG_MAPS,
             Some(&pools.namespace),
             Some(&pools.name),
         );
-        require(&mut all, &["patch"], ("", "services"), namespace, None);
+        require(&mut all, &["patch"], SERVICES, namespace, None);
     }
     if services.elect_each {
         require(&mut all, &["get", "create", "update"], LEASES, namespace, None);
@@ -282,39 +287,46 @@ fn require(
 /// Compares the local API server's certificate with the VIPs and their DNS names.
 pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Vec<Condition>> {
     let Some(plane) = &manager.control_plane else { return Ok(Vec::new()) };
-    let own = config.local_peer.addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
-    let server = SocketAddr::new(own, plane.port);
-    let connector =
-        TlsConnector::from(tls::Settings::new(Trust::Anybody).get().map_err(anyhow::Error::msg)?);
+    let own_address =
+        config.local_peer.addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let server = SocketAddr::new(own_address, plane.port);
+    let tls_config = tls::Settings::new(Trust::Anybody).get().map_err(anyhow::Error::msg)?;
+    let connector = TlsConnector::from(tls_config);
     let names: Vec<String> =
         plane.vips.iter().map(ToString::to_string).chain(plane.names.clone()).collect();
 
     let mut found = Vec::new();
     let mut has_alias = false;
-    for text in &names {
-        let name = ServerName::try_from(text.clone())?;
-        let stream =
-            connect(server).await.with_context(|| format!("failed to connect to {server}"))?;
-        let stream = connector.connect(name.clone(), stream).await?;
-        let (_, session) = stream.get_ref();
-        let certificate = session
-            .peer_certificates()
-            .and_then(<[_]>::first)
-            .context("the server sent no certificate")?;
-
-        if let Err(error) = verify_server_name(&ParsedCertificate::try_from(certificate)?, &name) {
+    for name in &names {
+        if let Some(error) = name_error(&connector, server, name).await? {
             has_alias |= presents_alias(&error, &config.local_peer.id);
-            found.push(mismatch(server, text));
+            found.push(mismatch(server, name));
         }
     }
 
-    // Clients then have no valid name for the VIP at all.
-    if found.len() == names.len() && !has_alias {
+    let clients_have_valid_name = found.len() < names.len() || has_alias;
+    if !clients_have_valid_name {
         for finding in &mut found {
             finding.severity = Severity::Error;
         }
     }
     Ok(found)
+}
+
+/// Connects to `server` as `name`, and returns why its certificate is not valid for that name, if it is not.
+async fn name_error(
+    connector: &TlsConnector,
+    server: SocketAddr,
+    name: &str,
+) -> Result<Option<TlsError>> {
+    let name = ServerName::try_from(name.to_owned())?;
+    let stream = connect(server).await.with_context(|| format!("failed to connect to {server}"))?;
+    let stream = connector.connect(name.clone(), stream).await?;
+
+    let (_, session) = stream.get_ref();
+    let chain = session.peer_certificates().unwrap_or_default();
+    let certificate = chain.first().context("the server sent no certificate")?;
+    Ok(verify_server_name(&ParsedCertificate::try_from(certificate)?, &name).err())
 }
 
 /// The finding that the certificate of `server` is not valid for the address or DNS `name`.
@@ -336,10 +348,17 @@ fn presents_alias(error: &TlsError, host: &str) -> bool {
     let TlsError::InvalidCertificate(NotValidForNameContext { presented, .. }) = error else {
         return true;
     };
-    let mut names =
-        presented.iter().filter_map(|name| name.strip_prefix("DnsName(\"")?.strip_suffix("\")"));
-    names.any(|name| {
-        !["kubernetes", "localhost", host].contains(&name)
-            && !name.starts_with("kubernetes.default")
-    })
+
+    for entry in presented {
+        // rustls lists the names in their debug format.
+        let dns_name = entry.strip_prefix("DnsName(\"").and_then(|rest| rest.strip_suffix("\")"));
+        let Some(name) = dns_name else { continue };
+
+        let is_standard = ["kubernetes", "localhost", host].contains(&name)
+            || name.starts_with("kubernetes.default");
+        if !is_standard {
+            return true;
+        }
+    }
+    false
 }

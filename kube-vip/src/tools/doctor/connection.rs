@@ -37,10 +37,10 @@ pub(crate) struct Examination {
     inputs: Arc<Inputs>,
     verdicts: Arc<Verdicts>,
     ports: Vec<Port>,
-    /// The backends that this host has probed in place of their own.
-    remote: BTreeMap<(Port, SocketAddr), Option<Condition>>,
+    /// The backends that this host has probed in place of their own, each with a finding if the probe failed.
+    remote_probes: BTreeMap<(Port, SocketAddr), Option<Condition>>,
     /// Who has answered for each address of another host that this one could ask for.
-    answers: BTreeMap<IpAddr, Option<Mac>>,
+    vip_answers: BTreeMap<IpAddr, Option<Mac>>,
 }
 
 /// The results for the backends of one port. The arrays are indexed like [`HOST_STEPS`].
@@ -57,12 +57,7 @@ struct PortResults {
 /// Examines a sample of all frontends, and returns what fails.
 pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Result<Vec<Condition>> {
     let inputs = running.connections.inputs();
-
-    // The first port of each name precedes all further ports.
-    let mut names = BTreeSet::new();
-    let (mut ports, further): (Vec<_>, Vec<_>) =
-        inputs.all_ports().partition(|port| names.insert(inputs.name(*port)));
-    ports.extend(further);
+    let ports = ports_by_priority(&inputs);
 
     let mut found = Vec::new();
     if ports.len() > MAX_TARGETS {
@@ -72,16 +67,38 @@ pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Resul
     }
 
     let examination = Examination::run(subject, running, ports).await?;
-    let silent = examination.answers.iter().filter(|(_, mac)| mac.is_none());
-    found.extend(silent.map(|(address, _)| no_answer(subject, *address)));
+    for (vip, answer) in &examination.vip_answers {
+        if answer.is_none() {
+            found.push(no_answer(subject, *vip));
+        }
+    }
 
     for port in &examination.ports {
         found.extend(no_backend(&inputs, *port));
-        let backends = examination.verdicts.of(*port);
-        found.extend(backends.filter_map(|(backend, _)| examination.finding(*port, backend)));
+        for (backend, _) in examination.verdicts.of(*port) {
+            found.extend(examination.finding(*port, backend));
+        }
     }
-    found.extend(examination.remote.into_values().flatten());
+    found.extend(examination.remote_probes.into_values().flatten());
     Ok(found)
+}
+
+/// All ports, with the first of each Service or load balancer ahead of the rest, so that a sample covers the most.
+fn ports_by_priority(inputs: &Inputs) -> Vec<Port> {
+    let mut seen_names = BTreeSet::new();
+    let mut first_ports = Vec::new();
+    let mut further_ports = Vec::new();
+    for port in inputs.all_ports() {
+        let is_first = seen_names.insert(inputs.name(port));
+        if is_first {
+            first_ports.push(port);
+        } else {
+            further_ports.push(port);
+        }
+    }
+
+    first_ports.extend(further_ports);
+    first_ports
 }
 
 /// A proxy's backends are known only from their health checks.
@@ -109,23 +126,31 @@ impl Examination {
         ports.truncate(MAX_TARGETS);
 
         let inputs = running.connections.inputs();
-        let Probers { peers, remote } = Probers::of(&ports, &inputs, running);
+        let Probers { peers, remote_backends } = Probers::of(&ports, &inputs, running);
 
         let segments = foreign_vip_segments(subject, running, &ports);
-        let addresses = Vec::from_iter(segments.keys().copied());
-        let probes: Vec<_> =
-            remote.iter().map(|(port, backend)| probe_remotely(&inputs, *port, *backend)).collect();
-        let (verdicts, results, answers) = tokio::join!(
+        let foreign_vips = Vec::from_iter(segments.keys().copied());
+        let probes: Vec<_> = remote_backends
+            .iter()
+            .map(|(port, backend)| probe_remotely(&inputs, *port, *backend))
+            .collect();
+        let (verdicts, remote_findings, link_probe) = tokio::join!(
             running.connections.examine(ports.clone(), peers),
             join_all(probes),
             spawn_blocking(move || duplicates::probe_all(&segments)),
         );
 
-        let answers = answers??;
-        let answers = addresses.into_iter().map(|vip| (vip, answers.get(&vip).copied())).collect();
-        let remote =
-            remote.iter().map(|(port, backend)| (*port, backend.address)).zip(results).collect();
-        Ok(Self { inputs, verdicts, ports, remote, answers })
+        let macs_by_vip = link_probe??;
+        let mut vip_answers = BTreeMap::new();
+        for vip in foreign_vips {
+            vip_answers.insert(vip, macs_by_vip.get(&vip).copied());
+        }
+
+        let mut remote_probes = BTreeMap::new();
+        for ((port, backend), finding) in remote_backends.iter().zip(remote_findings) {
+            remote_probes.insert((*port, backend.address), finding);
+        }
+        Ok(Self { inputs, verdicts, ports, remote_probes, vip_answers })
     }
 
     /// Probes the addresses and ports of one Service or load balancer. Also returns other hosts that answer for them.
@@ -184,20 +209,25 @@ impl Examination {
         duplicates: &[Condition],
     ) -> Vec<Step> {
         let address = vip.address;
-        let owner = match (diagnosis::no_owner(status, vip), &vip.owner, &vip.route) {
-            (Some(finding), ..) => return vec![step(&address, "owner", Outcome::Finding(finding))],
-            (None, _, Some(route)) if route.everyone => Outcome::Passed("any node".to_owned()),
-            (None, Some(owner), _) => Outcome::Passed(owner.clone()),
-            (None, None, _) => Outcome::Skipped("this election does not tell who it is".to_owned()),
+        if let Some(finding) = diagnosis::no_owner(status, vip) {
+            return vec![step(&address, "owner", Outcome::Finding(finding))];
+        }
+
+        let owner = if vip.route.as_ref().is_some_and(|route| route.everyone) {
+            Outcome::Passed("any node".to_owned())
+        } else if let Some(owner) = &vip.owner {
+            Outcome::Passed(owner.clone())
+        } else {
+            Outcome::Skipped("this election does not tell who it is".to_owned())
         };
 
-        let name = match address {
+        let method = match address {
             _ if vip.route.is_some() => "routing",
             IpAddr::V4(_) => "ARP",
             IpAddr::V6(_) => "NDP",
         };
         let announcement = self.announcement(subject, status, vip, duplicates);
-        vec![step(&address, "owner", owner), step(&address, name, announcement)]
+        vec![step(&address, "owner", owner), step(&address, method, announcement)]
     }
 
     /// Whether clients can find a VIP, by its route or by ARP or NDP. A conflict on the link takes precedence.
@@ -228,7 +258,7 @@ impl Examination {
             };
         }
 
-        match self.answers.get(&address) {
+        match self.vip_answers.get(&address) {
             Some(Some(mac)) => Outcome::Passed(format!("{mac} answers on {}", vip.interface)),
             Some(None) => Outcome::Finding(no_answer(subject, address)),
             None if vip.owned => {
@@ -273,19 +303,21 @@ impl Examination {
         verdict: &Verdict,
     ) {
         let mut label = self.label(port, backend);
-        let reached = progress(port, backend, verdict);
+        let stopped_at = first_step_not_passed(port, backend, verdict);
         let first_step = if backend.route == Route::Proxy { FIREWALL } else { FORWARDING };
-        for (step, passed) in results.passed.iter_mut().enumerate().take(reached).skip(first_step) {
+        for step in first_step..stopped_at {
             if step == REPLY && matches!(verdict, Verdict::OnLinkOnly(_)) {
                 label += " (to the link only)";
             }
-            passed.push(label.clone());
+            results.passed[step].push(label.clone());
         }
 
         let traceable_steps = if port.is_udp() { REPLY } else { HOST_STEPS.len() };
         if let Some(finding) = self.finding(port, backend.address) {
-            results.outcomes[reached.min(REPLY)].push(Outcome::Finding(finding));
-        } else if reached < traceable_steps {
+            // A backend that has passed every step can still have a finding.
+            let step = stopped_at.min(REPLY);
+            results.outcomes[step].push(Outcome::Finding(finding));
+        } else if stopped_at < traceable_steps {
             results.untraced.push(label);
         }
     }
@@ -294,7 +326,7 @@ impl Examination {
     fn add_remote_probe(&self, results: &mut PortResults, port: Port, backend: &Backend) {
         let label = self.label(port, backend);
         // An entry means that this host has probed the backend, and holds a finding if that has failed.
-        match self.remote.get(&(port, backend.address)) {
+        match self.remote_probes.get(&(port, backend.address)) {
             Some(Some(finding)) => {
                 results.outcomes[LISTENER].push(Outcome::Finding(finding.clone()));
             }
@@ -328,25 +360,25 @@ struct Probers {
     /// The peers whose agents probe their own backends.
     peers: BTreeSet<String>,
     /// The backends that no agent probes, so that this host does it remotely.
-    remote: Vec<(Port, Backend)>,
+    remote_backends: Vec<(Port, Backend)>,
 }
 
 impl Probers {
     fn of(ports: &[Port], inputs: &Inputs, running: &Running) -> Self {
         let mut peers = BTreeSet::new();
-        let mut remote = Vec::new();
+        let mut remote_backends = Vec::new();
         for port in ports {
             for backend in inputs.backends(*port).into_values() {
                 let prober = inputs.prober(*port, &backend);
                 if running.peers.contains(prober) {
                     peers.insert(prober.to_owned());
                 } else if prober != inputs.host() && backend.route != Route::Proxy {
-                    remote.push((*port, backend));
+                    remote_backends.push((*port, backend));
                 }
             }
         }
-        remote.truncate(MAX_TARGETS);
-        Self { peers, remote }
+        remote_backends.truncate(MAX_TARGETS);
+        Self { peers, remote_backends }
     }
 }
 
@@ -416,8 +448,8 @@ fn service_steps(status: &Status) -> Vec<Step> {
     steps
 }
 
-/// How many of [`HOST_STEPS`] a backend has passed.
-fn progress(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
+/// The index in [`HOST_STEPS`] of the first step that a backend has not passed; their number if it has passed all.
+fn first_step_not_passed(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
     match verdict {
         Verdict::Listens | Verdict::AllowList(_) | Verdict::MayBlockProxy(_) => FIREWALL,
         Verdict::Works if port.is_udp() || backend.route == Route::Proxy => REPLY,

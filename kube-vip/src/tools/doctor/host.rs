@@ -85,19 +85,21 @@ pub(super) fn outside_network(
             && network.addr().is_ipv4() == address.is_ipv4()
             && !is_link_local(network.addr())
     });
-    let mut known = networks.clone().chain(&config.features.host.subnets);
-    if known.any(|network| network.contains(&address)) || config.routes_of(&address).is_some() {
+    let mut known_networks = networks.clone().chain(&config.features.host.subnets);
+    let is_in_known_network = known_networks.any(|network| network.contains(&address));
+    if is_in_known_network || config.routes_of(&address).is_some() {
         return None;
     }
 
     let listed: Vec<_> = networks.map(|network| network.trunc().to_string()).collect();
-    (!listed.is_empty()).then(|| {
-        Code::AddressOffNetwork.condition(
-            address,
-            format!("{address} is outside the networks of {name} ({})", listed.join(", ")),
-            "choose an address from those, or give the router a route for it to this link",
-        )
-    })
+    if listed.is_empty() {
+        return None;
+    }
+    Some(Code::AddressOffNetwork.condition(
+        address,
+        format!("{address} is outside the networks of {name} ({})", listed.join(", ")),
+        "choose an address from those, or give the router a route for it to this link",
+    ))
 }
 
 /// Finds uplinks with fraglist GRO.
@@ -139,19 +141,22 @@ fn filtered_tags(subject: &Subject) -> Option<Condition> {
 /// The finding for kube-proxy in IPVS mode without `strictARP`.
 fn strict_arp(subject: &Subject) -> Option<Condition> {
     let (manager, _) = subject.kubernetes.as_ref()?;
-    let applies = manager.services.is_some()
+    let shares_arp_with_ipvs = manager.services.is_some()
         && !manager.mode.is_routed()
         && subject.links.contains_key(IPVS_DEVICE);
 
     // `strictARP` sets this value. The agent's own setting for its uplink ends with the agent.
     let arp_ignore = std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/arp_ignore").ok()?;
-    (applies && arp_ignore.trim() == "0").then(|| {
-        Code::StrictArpOff.condition(
-            HOST,
-            format!("{IPVS_DEVICE} exists and arp_ignore is 0, so nodes without an agent answer ARP for every VIP"),
-            "kubectl -n kube-system edit configmap kube-proxy; set ipvs.strictARP to true and restart kube-proxy",
-        )
-    })
+    let is_strict = arp_ignore.trim() != "0";
+    if !shares_arp_with_ipvs || is_strict {
+        return None;
+    }
+
+    Some(Code::StrictArpOff.condition(
+        HOST,
+        format!("{IPVS_DEVICE} exists and arp_ignore is 0, so nodes without an agent answer ARP for every VIP"),
+        "kubectl -n kube-system edit configmap kube-proxy; set ipvs.strictARP to true and restart kube-proxy",
+    ))
 }
 
 /// The uplinks that exist, each with the hook that the agent uses.
@@ -186,22 +191,7 @@ pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Conditi
 pub(super) fn foreign_tc(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let mut found = Vec::new();
     for (name, link, hook) in uplinks(subject) {
-        let is_ingress = true;
-        let foreign_filters = tc_filters::list(link.index, is_ingress)?
-            .iter()
-            .filter(|filter| !filter.is_kube_vip)
-            .count();
-        // Without bpffs, the agent's own link is not pinned.
-        let own_links = Pins::attached_programs(TCX_INGRESS, link.index)
-            .len()
-            .max((hook == XdpMode::Tc).into());
-        // Kernels before 6.6 have no TCX.
-        let foreign_links = tcx_programs(link.index, is_ingress)
-            .unwrap_or_default()
-            .len()
-            .saturating_sub(own_links);
-
-        let foreign = foreign_filters + foreign_links;
+        let foreign = count_foreign_tc_programs(link.index, hook)?;
         if foreign > 0 {
             let condition = Code::ForeignProgram.condition(
                 name,
@@ -212,4 +202,21 @@ pub(super) fn foreign_tc(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
         }
     }
     Ok(found)
+}
+
+/// Counts the clsact filters and TCX programs of others at the ingress of an uplink on which the agent uses `hook`.
+fn count_foreign_tc_programs(ifindex: u32, hook: XdpMode) -> anyhow::Result<usize> {
+    let is_ingress = true;
+    let filters = tc_filters::list(ifindex, is_ingress)?;
+    let foreign_filters = filters.iter().filter(|filter| !filter.is_kube_vip).count();
+
+    let mut own_tcx_links = Pins::attached_programs(TCX_INGRESS, ifindex).len();
+    // Without bpffs, the agent's own link is not pinned.
+    if own_tcx_links == 0 && hook == XdpMode::Tc {
+        own_tcx_links = 1;
+    }
+
+    // Kernels before 6.6 have no TCX.
+    let all_tcx_links = tcx_programs(ifindex, is_ingress).unwrap_or_default().len();
+    Ok(foreign_filters + all_tcx_links.saturating_sub(own_tcx_links))
 }

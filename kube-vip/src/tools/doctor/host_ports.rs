@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use super::Subject;
 use super::network::MAX_TARGETS;
+use super::{Running, Subject};
 use crate::config::{Config, Protocol};
 use crate::connections::{Inputs, Port, trace_servers};
 use crate::linux::socket_table::tcp_listeners;
@@ -17,30 +17,46 @@ pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let inputs = running.connections.inputs();
     let listeners = tcp_listeners();
 
-    let vips = running.owned.iter().copied().filter(|vip| is_unbalanced(config, &inputs, *vip));
-    let ports = vips.flat_map(|vip| {
-        server_ports(config, &listeners, vip)
-            .into_iter()
-            .map(move |port| Port::Tcp((vip, port).into()))
-    });
-    let ports: Vec<_> = ports.take(MAX_TARGETS).collect();
-
-    let results = trace_servers(&inputs, &subject.links, &ports)?;
-    let results: Vec<_> = ports.into_iter().map(Port::address).zip(results).collect();
+    let ports = ports_to_trace(config, running, &inputs, &listeners);
+    let findings = trace_servers(&inputs, &subject.links, &ports)?;
+    let servers: Vec<_> = ports.into_iter().map(Port::address).zip(findings).collect();
 
     let mut found = Vec::new();
-    for of_vip in results.chunk_by(|(one, _), (next, _)| one.ip() == next.ip()) {
-        let are_all_blocked = of_vip.iter().all(|(_, finding)| finding.is_some());
-        for (address, finding) in of_vip {
+    for servers_of_vip in servers.chunk_by(|(one, _), (next, _)| one.ip() == next.ip()) {
+        let are_all_blocked = servers_of_vip.iter().all(|(_, finding)| finding.is_some());
+        for (address, finding) in servers_of_vip {
             let Some(finding) = finding else { continue };
 
             // A server that listens at every address may not be meant for the VIP's clients.
-            let affects_clients = are_all_blocked || listeners.contains(address);
+            let is_bound_to_vip = listeners.contains(address);
+            let affects_clients = are_all_blocked || is_bound_to_vip;
             let severity = if affects_clients { finding.severity } else { Severity::Note };
             found.push(Condition { severity, ..finding.clone() });
         }
     }
     Ok(found)
+}
+
+/// Up to [`MAX_TARGETS`] server ports at the unbalanced VIPs that this host owns, grouped by VIP.
+fn ports_to_trace(
+    config: &Config,
+    running: &Running,
+    inputs: &Inputs,
+    listeners: &BTreeSet<SocketAddr>,
+) -> Vec<Port> {
+    let mut ports = Vec::new();
+    for &vip in &running.owned {
+        if !is_unbalanced(config, inputs, vip) {
+            continue;
+        }
+        for port in server_ports(config, listeners, vip) {
+            ports.push(Port::Tcp((vip, port).into()));
+            if ports.len() == MAX_TARGETS {
+                return ports;
+            }
+        }
+    }
+    ports
 }
 
 /// Whether a VIP belongs to no Service and has no frontend.

@@ -75,11 +75,11 @@ fn would_balance(rules: &Services, service: &Value) -> bool {
 
 /// Finds the firewall rules that affect the Services. Reading the rules blocks the thread.
 fn firewall_rules(services: &[Value]) -> Result<Vec<Condition>> {
-    let ports: Vec<_> = services.iter().map(ports).collect();
+    let ports_by_service: Vec<_> = services.iter().map(frontend_ports).collect();
 
     let mut findings = Vec::new();
     for rule in &firewall::read()?.rules {
-        for (service, ports) in services.iter().zip(&ports) {
+        for (service, ports) in services.iter().zip(&ports_by_service) {
             if let Some(cause) = ports.iter().find_map(|port| helper_reason(rule, port)) {
                 let evidence = format!(
                     "{}: this node would leave it to kube-proxy, because {cause}",
@@ -102,7 +102,8 @@ fn firewall_rules(services: &[Value]) -> Result<Vec<Condition>> {
     Ok(findings)
 }
 
-fn ports(service: &Value) -> Vec<TransportAddr> {
+/// Each port of a Service at each of its load balancer addresses.
+fn frontend_ports(service: &Value) -> Vec<TransportAddr> {
     let mut all = Vec::new();
     for entry in items(&service["status"]["loadBalancer"]["ingress"]) {
         let Ok(address) = text(&entry["ip"]).parse() else { continue };
@@ -112,7 +113,9 @@ fn ports(service: &Value) -> Vec<TransportAddr> {
                 "SCTP" => Protocol::Sctp,
                 _ => Protocol::Tcp,
             };
-            all.extend(port["port"].as_u64().map(|number| (address, number as u16, protocol)));
+            if let Some(number) = port["port"].as_u64() {
+                all.push((address, number as u16, protocol));
+            }
         }
     }
     all

@@ -65,10 +65,10 @@ fn targets(config: &Config) -> Vec<IpAddr> {
 /// The largest size up to `mtu` at which `address` answers an echo request; `None` if it answers none.
 async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
     let target = SocketAddr::new(address, 0);
-    let v4 = address.is_ipv4();
-    let protocol = if v4 { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
+    let protocol = if address.is_ipv4() { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
     let socket = Socket::new(Domain::for_address(target), Type::RAW.nonblocking(), Some(protocol))?;
     socket.connect(&target.into())?;
+    // Tokio has no type for raw sockets, but `UdpSocket` can send and receive on one.
     let socket = UdpSocket::from_std(socket.into())?;
 
     let mut largest = None;
@@ -76,12 +76,13 @@ async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
     for _ in 0..ROUNDS {
         // The largest goes first, because a rate limit admits only the start of a burst.
         for size in SIZES.into_iter().filter(|size| *size < mtu).chain([mtu]).rev() {
-            socket.send(&request(v4, size)).await?;
+            socket.send(&echo_request(address, size)).await?;
         }
 
         let deadline = Instant::now() + ROUND_TIMEOUT;
-        while let Ok(length) = timeout_at(deadline, socket.recv(&mut buffer)).await {
-            largest = largest.max(answered_size(v4, &buffer[..length?]));
+        while let Ok(received) = timeout_at(deadline, socket.recv(&mut buffer)).await {
+            let length = received?;
+            largest = largest.max(answered_size(address, &buffer[..length]));
             if largest == Some(mtu) {
                 return Ok(largest);
             }
@@ -90,11 +91,11 @@ async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
     Ok(largest)
 }
 
-/// An echo request for an IP packet of `size` bytes. Its sequence number is the size.
-fn request(v4: bool, size: u16) -> Vec<u8> {
+/// An echo request to `target`, for an IP packet of `size` bytes. Its sequence number is the size.
+fn echo_request(target: IpAddr, size: u16) -> Vec<u8> {
     let echo = IcmpEchoHeader { id: ECHO_ID, seq: size };
     // Zero padding does not change the checksum, and the kernel computes that of ICMPv6 (RFC 3542 §3.1).
-    let (mut message, ip_header) = if v4 {
+    let (mut message, ip_header_length) = if target.is_ipv4() {
         let header = Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]);
         (header.to_bytes().to_vec(), 20)
     } else {
@@ -102,13 +103,13 @@ fn request(v4: bool, size: u16) -> Vec<u8> {
         (header.to_bytes().to_vec(), 40)
     };
 
-    message.resize(usize::from(size).saturating_sub(ip_header), 0);
+    message.resize(usize::from(size).saturating_sub(ip_header_length), 0);
     message
 }
 
-/// The size of the request that a packet answers; `None` unless it is a reply to this check.
-fn answered_size(v4: bool, packet: &[u8]) -> Option<u16> {
-    let echo = if v4 {
+/// The size of the request that a packet from `sender` answers; `None` unless it is a reply to this check.
+fn answered_size(sender: IpAddr, packet: &[u8]) -> Option<u16> {
+    let echo = if sender.is_ipv4() {
         // Only IPv4 raw sockets deliver the IP header.
         let ip_header_length = usize::from(packet.first()? & 0xf) * 4;
         let message = packet.get(ip_header_length..)?;

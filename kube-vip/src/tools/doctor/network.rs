@@ -43,9 +43,8 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Conditio
     let Subject { config, links, running, .. } = subject;
     let mut targets = Vec::new();
     for vip in config.vips.addresses() {
-        if running.as_ref().is_none_or(|running| running.owned.contains(vip))
-            && let Some(segment) = segment(subject, *vip)
-        {
+        let may_be_owner = running.as_ref().is_none_or(|running| running.owned.contains(vip));
+        if may_be_owner && let Some(segment) = segment(subject, *vip) {
             targets.push((*vip, segment));
         }
     }
@@ -58,11 +57,10 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Conditio
     let allowed = allowed_peers.iter().flat_map(|peer| peer.addresses.clone()).collect();
 
     for (vip, mac) in duplicates::find_in_use(targets, allowed).await? {
-        if links.values().any(|link| link.mac == mac) {
-            continue;
+        let is_own_mac = links.values().any(|link| link.mac == mac);
+        if !is_own_mac {
+            found.push(conflict(subject, vip, mac));
         }
-
-        found.push(conflict(subject, vip, mac));
     }
     Ok(found)
 }
@@ -70,7 +68,8 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Conditio
 /// The finding that another device, with the address `mac`, answers for `vip`.
 fn conflict(subject: &Subject, vip: IpAddr, mac: Mac) -> Condition {
     let Subject { config, running, kubernetes, .. } = subject;
-    let fix = if config.election.vrrp().is_some() && running.is_some() {
+    let uses_vrrp = config.election.vrrp().is_some();
+    let fix = if uses_vrrp && running.is_some() {
         diagnosis::TWO_MASTERS.to_owned()
     } else {
         format!(
@@ -80,8 +79,7 @@ fn conflict(subject: &Subject, vip: IpAddr, mac: Mac) -> Condition {
     let condition = Code::VirtualIPConflict.condition(vip, format!("{mac} answers for {vip}"), fix);
 
     // A host that is about to join may not know the current owner.
-    let knows_peers =
-        running.is_some() || (kubernetes.is_none() && config.election.vrrp().is_none());
+    let knows_peers = running.is_some() || (kubernetes.is_none() && !uses_vrrp);
     condition.error_if(knows_peers)
 }
 
@@ -168,6 +166,13 @@ async fn is_absent(address: IpAddr) -> bool {
     !entries.is_empty() && entries.iter().all(|entry| !entry.is_resolved)
 }
 
+/// The result of connecting to a backend.
+struct BackendProbe<'a> {
+    balancer: &'a str,
+    address: SocketAddr,
+    error: Option<String>,
+}
+
 /// Connects to the TCP backends that no agent is checking.
 pub(super) async fn backends(subject: &Subject) -> Vec<Condition> {
     let targets = unchecked_backends(subject);
@@ -177,21 +182,20 @@ pub(super) async fn backends(subject: &Subject) -> Vec<Condition> {
         targets.iter().take(MAX_TARGETS).map(|(_, address)| probe_listener(*address)).collect();
     let outcomes = join_all(attempts).await;
 
-    let mut results = Vec::new();
-    for ((name, address), outcome) in targets.into_iter().zip(outcomes) {
+    let mut probes = Vec::new();
+    for ((balancer, address), outcome) in targets.into_iter().zip(outcomes) {
         let error = outcome.err().map(|error| format!("failed to connect: {error}"));
-        results.push((name, address, error));
+        probes.push(BackendProbe { balancer, address, error });
     }
 
-    for group in results.chunk_by(|(one, ..), (next, ..)| one == next) {
-        let (name, ..) = group[0];
-        let failures: Vec<_> = group
-            .iter()
-            .filter_map(|(_, address, error)| {
-                Some((*address, Code::BackendUnhealthy, error.as_deref()?))
-            })
-            .collect();
-        found.extend(diagnosis::backends(name, &failures, group.len()));
+    for group in probes.chunk_by(|one, next| one.balancer == next.balancer) {
+        let mut failures = Vec::new();
+        for probe in group {
+            if let Some(error) = &probe.error {
+                failures.push((probe.address, Code::BackendUnhealthy, error.as_str()));
+            }
+        }
+        found.extend(diagnosis::backends(group[0].balancer, &failures, group.len()));
     }
     found
 }

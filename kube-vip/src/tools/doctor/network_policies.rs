@@ -48,11 +48,12 @@ impl NetworkPolicies {
 
         let Some(labels) = pod_labels(client, service).await? else { return Ok(None) };
         policies.retain(|policy| selects(&policy["spec"]["podSelector"], &labels));
-        Ok(items(&service["spec"]["ports"]).find_map(|port| self.judge_port(&policies, port)))
+        Ok(items(&service["spec"]["ports"])
+            .find_map(|port| self.policy_admitting_nodes(&policies, port)))
     }
 
     /// The name of a policy that admits nodes to a Service's port; `None` if none does, or if one admits everyone.
-    fn judge_port<'a>(&self, policies: &[&'a Value], port: &Value) -> Option<&'a str> {
+    fn policy_admitting_nodes<'a>(&self, policies: &[&'a Value], port: &Value) -> Option<&'a str> {
         let mut found = None;
         for policy in policies {
             for rule in items(&policy["spec"]["ingress"]).filter(|rule| may_cover(rule, port)) {

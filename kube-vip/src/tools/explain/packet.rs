@@ -43,7 +43,8 @@ pub struct Packet {
     pub goes_on: bool,
 }
 
-const ETHERNET: usize = 14;
+const ETHERNET_HEADER: usize = 14;
+const ETHER_TYPE_OFFSET: usize = 12;
 const IPV4: [u8; 2] = [0x08, 0x00];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 
@@ -119,9 +120,12 @@ impl Packet {
 
         let ports = [self.client.port(), self.destination.port()].map(u16::to_be_bytes).concat();
         let rest: &[u8] = match (self.protocol, self.goes_on) {
+            // Sequence and acknowledgement numbers, data offset, flags, window, checksum and urgent pointer.
             (Protocol::Tcp, false) => &[0, 0, 0, 0, 0, 0, 0, 0, 0x50, SYN, 0xff, 0xff, 0, 0, 0, 0],
             (Protocol::Tcp, true) => &[0, 0, 0, 0, 0, 0, 0, 0, 0x50, ACK, 0xff, 0xff, 0, 0, 0, 0],
+            // Length and checksum.
             (Protocol::Udp, _) => &[0, 8, 0, 0],
+            // Verification tag and checksum, then a chunk's type, flags and length.
             (Protocol::Sctp, false) => &[0, 0, 0, 0, 0, 0, 0, 0, INIT, 0, 0, 4],
             (Protocol::Sctp, true) => &[0, 0, 0, 0, 0, 0, 0, 0, DATA, 0, 0, 4],
             (Protocol::Icmp, _) if self.client.is_ipv4() => {
@@ -153,8 +157,9 @@ pub(super) struct Headers {
 impl Headers {
     /// Returns `None` if the Ethernet or IP header is truncated.
     pub(super) fn parse(frame: &[u8]) -> Option<Self> {
-        let packet = frame.get(ETHERNET..)?;
-        let (source, destination, transport) = if frame[12..ETHERNET] == IPV4 {
+        let packet = frame.get(ETHERNET_HEADER..)?;
+        let is_ipv4 = frame[ETHER_TYPE_OFFSET..ETHERNET_HEADER] == IPV4;
+        let (source, destination, ip_header_length) = if is_ipv4 {
             (ipv4_at(packet, 12)?, ipv4_at(packet, 16)?, 20)
         } else {
             (ipv6_at(packet, 8)?, ipv6_at(packet, 24)?, 40)
@@ -163,8 +168,8 @@ impl Headers {
         Some(Self {
             to: Mac(*frame.first_chunk()?),
             from: Mac(*frame[6..].first_chunk()?),
-            source: SocketAddr::new(source, port_at(packet, transport)),
-            destination: SocketAddr::new(destination, port_at(packet, transport + 2)),
+            source: SocketAddr::new(source, port_at(packet, ip_header_length)),
+            destination: SocketAddr::new(destination, port_at(packet, ip_header_length + 2)),
         })
     }
 }
@@ -192,7 +197,8 @@ mod tests {
         for (client, destination) in
             [("10.0.0.7:40000", "10.0.0.100:80"), ("[fd00::7]:40000", "[fd00::100]:80")]
         {
-            let (client, destination) = (client.parse().unwrap(), destination.parse().unwrap());
+            let client = client.parse().unwrap();
+            let destination = destination.parse().unwrap();
             for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
                 for goes_on in [false, true] {
                     let packet = Packet { protocol, client, destination, goes_on };

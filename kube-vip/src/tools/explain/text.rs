@@ -22,12 +22,7 @@ impl Display for Explanation {
         for (stage, text) in [
             ("owner", Some(self.owner())),
             ("frontend", self.frontend()),
-            (
-                "slot",
-                self.frontend
-                    .as_ref()
-                    .map(|frontend| slot(frontend, self.destination, self.owner.is_some())),
-            ),
+            ("slot", self.slot()),
             ("record", self.record.as_ref().map(record)),
             ("action", Some(self.describe_decision())),
             ("next hop", self.describe_next_host()),
@@ -78,6 +73,23 @@ impl Explanation {
             )),
             None => None,
         }
+    }
+
+    /// Describes the slot and its backend, if the packet has a frontend.
+    fn slot(&self) -> Option<String> {
+        let frontend = self.frontend.as_ref()?;
+        let is_vip = self.owner.is_some();
+        let target = match &frontend.backend {
+            Some(Backend { address, .. }) if is_vip && *address == self.destination => {
+                "this node's service proxy; `kube-vip status` shows why".to_owned()
+            }
+            Some(Backend { address, host: Some(host), .. }) => format!("{address} on {host}"),
+            Some(Backend { address, .. }) => format!("{address}, on a host without an agent"),
+            None => "no backend is ready".to_owned(),
+        };
+
+        let affinity = if frontend.stays { " (session affinity)" } else { "" };
+        Some(format!("{}: {target}{affinity}", frontend.slot))
     }
 
     fn describe_decision(&self) -> String {
@@ -169,21 +181,6 @@ impl Explanation {
     }
 }
 
-/// Describes the slot and its backend. `is_virtual` says that the destination is a VIP.
-fn slot(frontend: &Frontend, destination: SocketAddr, is_virtual: bool) -> String {
-    let affinity = if frontend.stays { " (session affinity)" } else { "" };
-    let slot = frontend.slot;
-    let target = match &frontend.backend {
-        Some(Backend { address, .. }) if is_virtual && *address == destination => {
-            format!("{slot}: this node's service proxy; `kube-vip status` shows why")
-        }
-        Some(Backend { address, host: Some(host), .. }) => format!("{slot}: {address} on {host}"),
-        Some(Backend { address, .. }) => format!("{slot}: {address}, on a host without an agent"),
-        None => format!("{slot}: no backend is ready"),
-    };
-    target + affinity
-}
-
 fn record(record: &Record) -> String {
     match record {
         Record::Delivered(backend) => format!("connection is open to local backend {backend}"),
@@ -270,7 +267,8 @@ tcp 10.77.0.201:41000 -> 10.77.0.100:80, a SYN that arrives at eth0 of n1
 
     #[test]
     fn a_drop_has_a_reason() {
-        let (way, counters) = (Decision::Dropped, vec![Reason::RateLimited]);
+        let way = Decision::Dropped;
+        let counters = vec![Reason::RateLimited];
         let text = Explanation { way, counters, ..forwarded() }.to_string();
         assert!(text.contains("dropped (rate_limited: New connection"), "{text}");
     }

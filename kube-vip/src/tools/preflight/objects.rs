@@ -10,7 +10,7 @@ use super::report::{Object, ObjectAction, Report};
 use super::{Subject, conflict, name_of, read};
 use crate::settings::{self, Manager, Words};
 use crate::sources::kubernetes::balancers::is_own_manifest;
-use crate::status::Condition;
+use crate::status::{Condition, Severity};
 
 const RENAME: &str = "give this installation a name of its own with --installation";
 
@@ -91,8 +91,8 @@ fn is_subset(wanted: &Value, actual: &Value) -> bool {
 fn foreign_object(document: &Value, existing: &Value, is_upgrade: bool) -> Option<Condition> {
     let object = format!("{} {}", text(&document["kind"]), name_of(document));
 
-    if let Some(release) = existing["metadata"]["annotations"]["meta.helm.sh/release-name"].as_str()
-    {
+    let helm_release = existing["metadata"]["annotations"]["meta.helm.sh/release-name"].as_str();
+    if let Some(release) = helm_release {
         let message = format!("{object} belongs to the Helm release {release}");
         let remedy = format!("use `helm upgrade`, or {RENAME}");
         return Some(conflict(&object, message, &remedy).error_if(!is_upgrade));
@@ -106,6 +106,16 @@ fn foreign_object(document: &Value, existing: &Value, is_upgrade: bool) -> Optio
         return Some(conflict(&object, message, "run that command first"));
     }
 
+    lost_keys(&object, document, existing, is_upgrade)
+}
+
+/// The finding for the data keys that the `existing` object has and its `document` lacks.
+fn lost_keys(
+    object: &str,
+    document: &Value,
+    existing: &Value,
+    is_upgrade: bool,
+) -> Option<Condition> {
     let keys = existing["data"].as_object()?.keys().map(String::as_str);
     let lost: Vec<_> = keys.filter(|key| document["data"][key].is_null()).collect();
     if lost.is_empty() {
@@ -116,13 +126,14 @@ fn foreign_object(document: &Value, existing: &Value, is_upgrade: bool) -> Optio
     // `--pool` writes such keys, so these are pools of an earlier installation.
     if lost.iter().all(|key| key.starts_with("pool-")) {
         let message = format!("{object} may lose its keys {keys}");
-        return Some(conflict(&object, message, "pass all pools with --pool").error_if(false));
+        let finding = conflict(object, message, "pass all pools with --pool");
+        return Some(finding.with_severity(Severity::Warning));
     }
     let message = format!(
         "{object} has keys of kube-vip-cloud-provider ({keys}); installing can erase them, and \
          uninstalling deletes it"
     );
-    Some(conflict(&object, message, RENAME).error_if(!is_upgrade))
+    Some(conflict(object, message, RENAME).error_if(!is_upgrade))
 }
 
 fn agent_container(daemon_set: &Value) -> Option<&Value> {
@@ -143,13 +154,16 @@ fn shared_resource(own: &Manager, daemon_set: &str, container: &Value) -> Option
 
     // Go kube-vip has only the port for metrics.
     let is_rust = is_own_manifest(container);
-    let metrics_port = own.prometheus_server.map(|address| address.port());
+    let own_metrics_port = own.prometheus_server.map(|address| address.port());
+    let other_metrics_port = other.prometheus_server.map(|address| address.port());
     let resource = if is_rust && other.instance == own.instance {
         format!("the instance {}", own.instance)
     } else if is_rust && other.peer_port == own.peer_port {
         format!("port {}", own.peer_port)
-    } else if other.prometheus_server.map(|address| address.port()) == metrics_port {
-        format!("port {}", metrics_port?)
+    } else if let Some(port) = own_metrics_port
+        && other_metrics_port == Some(port)
+    {
+        format!("port {port}")
     } else {
         return None;
     };

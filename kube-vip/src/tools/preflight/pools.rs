@@ -85,32 +85,34 @@ async fn other_pools(subject: &Subject<'_>) -> Result<Vec<(String, Policy)>> {
         pools.push((format!("the IPAddressPool {}", name_of(&pool)), from_ranges(ranges)));
     }
 
-    for version in ["v2", "v2alpha1"] {
-        let path = format!("/apis/cilium.io/{version}/ciliumloadbalancerippools");
-        let objects = read(client, &path, Query::All).await?;
-        for pool in &objects {
-            let ranges = items(&pool["spec"]["blocks"]).map(cilium_range);
-            pools.push((
-                format!("the CiliumLoadBalancerIPPool {}", name_of(pool)),
-                from_ranges(ranges),
-            ));
-        }
-        // Both API versions serve the same objects.
-        if !objects.is_empty() {
-            break;
-        }
+    for pool in cilium_pools(subject).await? {
+        let ranges = items(&pool["spec"]["blocks"]).map(cilium_range);
+        let source = format!("the CiliumLoadBalancerIPPool {}", name_of(&pool));
+        pools.push((source, from_ranges(ranges)));
     }
 
-    let own = subject.rules.pools.as_ref().map(ToString::to_string);
+    let own_config_map = subject.rules.pools.as_ref().map(ToString::to_string);
     for name in config_map_names(subject) {
         for map in read(client, "/api/v1/configmaps", Query::Name(name)).await? {
-            if Some(name_of(&map)) != own {
+            if Some(name_of(&map)) != own_config_map {
                 let policy = Policy::from_config_map(&map["data"]);
                 pools.push((format!("the ConfigMap {}", name_of(&map)), policy));
             }
         }
     }
     Ok(pools)
+}
+
+/// Cilium's pool objects, from the first API version that lists any. Both versions serve the same objects.
+async fn cilium_pools(subject: &Subject<'_>) -> Result<Vec<Value>> {
+    for version in ["v2", "v2alpha1"] {
+        let path = format!("/apis/cilium.io/{version}/ciliumloadbalancerippools");
+        let pools = read(&subject.client, &path, Query::All).await?;
+        if !pools.is_empty() {
+            return Ok(pools);
+        }
+    }
+    Ok(Vec::new())
 }
 
 fn config_map_names<'a>(subject: &'a Subject<'_>) -> BTreeSet<&'a str> {

@@ -34,22 +34,23 @@ pub(super) async fn check(
     let ours = own_services(subject, foresight);
 
     // With MetalLB's objects, addresses stay where its rules have put them.
-    let mut allocation = Preview::default();
-    if subject.rules.metallb.is_none() {
-        allocation = preview(&subject.services, &ours, policy, &admitted.reserved);
-    }
+    let allocation = if subject.rules.metallb.is_some() {
+        Preview::default()
+    } else {
+        preview(&subject.services, &ours, policy, &admitted.reserved)
+    };
 
     for (name, service) in survey::services(&subject.services).iter() {
-        let addresses: Vec<_> = service.ingress.iter().filter_map(Ingress::address).collect();
+        let old_addresses: Vec<_> = service.ingress.iter().filter_map(Ingress::address).collect();
         let (action, reason) = match reason_to_leave(subject, foresight, name) {
             Some(reason) => (ServiceAction::Leave, reason),
             None => outcome(name, service, &admitted, &allocation),
         };
 
-        if let Some(new) = allocation.addresses.get(name)
+        if let Some(new_addresses) = allocation.addresses.get(name)
             && ours.contains(name)
         {
-            warn_of_renumbering(name, &addresses, new, report);
+            warn_of_renumbering(name, &old_addresses, new_addresses, report);
         }
 
         let addresses = balancers::claimed_addresses(service).into_iter().collect();
@@ -132,8 +133,9 @@ fn outcome(
 
 /// Reports a Service that would lose one of its addresses, unless the new ones are not known yet.
 fn warn_of_renumbering(name: &Name, old: &[IpAddr], new: &[IpAddr], report: &mut Report) {
-    let is_leased = new.is_empty() || new.iter().any(IpAddr::is_unspecified);
-    if is_leased || old.iter().all(|address| new.contains(address)) {
+    let is_new_unknown = new.is_empty() || new.iter().any(IpAddr::is_unspecified);
+    let keeps_all = old.iter().all(|address| new.contains(address));
+    if is_new_unknown || keeps_all {
         return;
     }
 
@@ -170,12 +172,12 @@ async fn check_network_policies(
             .with_context(|| format!("failed to list the Pods of {}", name_of(object)))?;
         let Some(mut finding) = finding else { continue };
 
-        let is_taken = ours.contains(&name) || subject.takes_over();
-        if !is_taken {
+        let would_be_served = ours.contains(&name) || subject.takes_over();
+        if !would_be_served {
             finding.message.push_str(" after a takeover");
         }
-        let changes_hands = !service.ingress.is_empty() && !foresight.held.contains(&name);
-        report.findings.push(finding.error_if(is_taken && changes_hands));
+        let is_served_by_another = !service.ingress.is_empty() && !foresight.held.contains(&name);
+        report.findings.push(finding.error_if(would_be_served && is_served_by_another));
     }
     Ok(())
 }

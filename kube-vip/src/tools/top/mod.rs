@@ -109,8 +109,11 @@ impl Sample {
             let server =
                 row.server.get_or_insert(Server { state: status.state, connections: Some(0) });
 
-            server.connections =
-                server.connections.zip(status.connections).map(|(sum, open)| sum + open);
+            server.connections = match (server.connections, status.connections) {
+                (Some(sum), Some(open)) => Some(sum + open),
+                // One unknown count makes the sum unknown.
+                _ => None,
+            };
             if status.state != ServerState::Up {
                 server.state = status.state;
             }
@@ -155,12 +158,13 @@ impl Counters {
 
     fn of_frontend(frontend: &FrontendStatus, status: &Status) -> Self {
         // A delegated port lists the service proxy too, under its own address.
-        let is_proxy = |backend: &BackendStatus| {
-            !status.services.is_empty()
+        let has_services = !status.services.is_empty();
+        let servers = frontend.backends.iter().filter(|backend| {
+            let is_service_proxy = has_services
                 && backend.address == frontend.address
-                && backend.port == frontend.port
-        };
-        let servers = frontend.backends.iter().filter(|backend| !is_proxy(backend));
+                && backend.port == frontend.port;
+            !is_service_proxy
+        });
         let ready = servers.clone().filter(|server| server.state == BackendState::Ready).count();
 
         Self {
@@ -212,25 +216,31 @@ impl Rate {
 
     /// The texts for the [`COLUMNS`] of its table.
     pub(crate) fn cells(&self) -> [String; 5] {
+        [
+            self.name.clone(),
+            self.detail_cell(),
+            scaled(self.packets_per_second),
+            scaled(self.bits_per_second),
+            self.outcomes_cell(),
+        ]
+    }
+
+    /// The detail, followed by a server's state and open connections if they are known.
+    fn detail_cell(&self) -> String {
+        let Some(Server { state, connections }) = self.server else { return self.detail.clone() };
+        let open = connections.map(|count| format!(", {count} open")).unwrap_or_default();
+        format!("{} {}{open}", self.detail, state.name()).trim_start().to_owned()
+    }
+
+    /// The outcomes of handshakes and requests that have occurred, most frequent first.
+    fn outcomes_cell(&self) -> String {
         let all_outcomes = self.handshakes_per_second.iter().chain(&self.requests_per_second);
         let mut outcomes: Vec<_> = all_outcomes.filter(|(_, rate)| **rate > 0).collect();
         outcomes.sort_by_key(|(_, rate)| std::cmp::Reverse(**rate));
-        let outcomes: Vec<_> =
+
+        let texts: Vec<_> =
             outcomes.iter().map(|(name, rate)| format!("{} {name}", scaled(**rate))).collect();
-
-        let mut detail = self.detail.clone();
-        if let Some(Server { state, connections }) = self.server {
-            let open = connections.map(|count| format!(", {count} open")).unwrap_or_default();
-            detail = format!("{detail} {}{open}", state.name()).trim_start().to_owned();
-        }
-
-        [
-            self.name.clone(),
-            detail,
-            scaled(self.packets_per_second),
-            scaled(self.bits_per_second),
-            outcomes.join(", "),
-        ]
+        texts.join(", ")
     }
 }
 

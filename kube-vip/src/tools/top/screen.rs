@@ -16,6 +16,7 @@ use super::{COLUMNS, Rate};
 
 const INPUT_TIMEOUT: Duration = Duration::from_millis(200);
 const PAGE_ROWS: usize = 10;
+const MAX_PROBLEM_LINES: usize = 5;
 
 /// A table's borders and header.
 const FRAME_LINES: u16 = 3;
@@ -105,9 +106,7 @@ impl Screen {
 
     fn draw(&self, frame: &mut Frame<'_>, title: &str) {
         let text = self.problem.as_deref().unwrap_or_default();
-        // Wrapping at words leaves part of each line empty.
-        let problem_lines =
-            (text.len() * 5 / 4).div_ceil(frame.area().width.max(1).into()).clamp(1, 5) as u16;
+        let problem_lines = wrapped_height(text, frame.area().width);
         let [heading, problem, tables @ .., help] = Layout::vertical([
             Length(1),
             Length(problem_lines),
@@ -133,22 +132,30 @@ impl Screen {
 
     fn draw_table(&self, frame: &mut Frame<'_>, index: usize, area: Rect) {
         let has_focus = index == self.focus;
-        let first = if has_focus { self.offset } else { 0 };
-        let room = usize::from(area.height.saturating_sub(FRAME_LINES));
-        let rows = self.rows(index).skip(first).take(room).map(|rate| row(rate.cells()));
+        let first_row = if has_focus { self.offset } else { 0 };
+        let visible_rows = usize::from(area.height.saturating_sub(FRAME_LINES));
+        let rows =
+            self.rows(index).skip(first_row).take(visible_rows).map(|rate| row(rate.cells()));
 
-        let more = match self.rows(index).count().saturating_sub(first + room) {
-            0 => String::new(),
-            count => format!(" {count} more "),
-        };
+        let rows_below = self.rows(index).count().saturating_sub(first_row + visible_rows);
+        let footer = if rows_below == 0 { String::new() } else { format!(" {rows_below} more ") };
         let border = if has_focus { Style::new().cyan() } else { Style::new().dim() };
-        let last_width = if COLUMNS[index][4].is_empty() { Length(0) } else { Fill(4) };
 
-        let table = Table::new(rows, [Fill(5), Fill(3), Length(10), Length(8), last_width])
+        let [.., outcomes_heading] = COLUMNS[index];
+        let outcomes_width = if outcomes_heading.is_empty() { Length(0) } else { Fill(4) };
+        let table = Table::new(rows, [Fill(5), Fill(3), Length(10), Length(8), outcomes_width])
             .header(row(COLUMNS[index].map(str::to_owned)).bold())
-            .block(Block::bordered().border_style(border).title_bottom(more));
+            .block(Block::bordered().border_style(border).title_bottom(footer));
         frame.render_widget(table, area);
     }
+}
+
+/// Estimates the lines that `text` needs when it is wrapped at `width`, within 1 and [`MAX_PROBLEM_LINES`].
+fn wrapped_height(text: &str, width: u16) -> u16 {
+    // Wrapping at words leaves part of each line empty.
+    let padded_length = text.len() * 5 / 4;
+    let lines = padded_length.div_ceil(usize::from(width.max(1)));
+    lines.clamp(1, MAX_PROBLEM_LINES) as u16
 }
 
 fn row(cells: [String; 5]) -> Row<'static> {
