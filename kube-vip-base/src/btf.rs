@@ -86,17 +86,20 @@ impl<'a> Btf<'a> {
 
     /// Parses the content of a `.BTF` section; `None` if it is invalid.
     pub fn read(section: &'a [u8]) -> Option<Self> {
-        // The words of `struct btf_header`: magic, version and flags; header length; offset and
-        // length of the types; offset and length of the names.
-        let header = |index: usize| word(section, 4 * index);
-        if header(0)? & 0x00ff_ffff != MAGIC {
+        // `struct btf_header` has six words. The flags in the first are ignored.
+        let header_word = |index: usize| word(section, 4 * index);
+        if header_word(0)? & 0x00ff_ffff != MAGIC {
             return None;
         }
+        let header_length = header_word(1)? as usize;
+        let types_offset = header_word(2)? as usize;
+        let types_length = header_word(3)? as usize;
+        let names_offset = header_word(4)? as usize;
+        let names_length = header_word(5)? as usize;
 
-        let header_length = header(1)?;
-        let body = section.get(header_length as usize..)?;
-        let types = slice(body, header(2)? as usize, header(3)? as usize)?;
-        let names = slice(body, header(4)? as usize, header(5)? as usize)?;
+        let body = section.get(header_length..)?;
+        let types = slice(body, types_offset, types_length)?;
+        let names = slice(body, names_offset, names_length)?;
 
         let mut records = Vec::new();
         let mut at = 0;
@@ -131,7 +134,10 @@ pub fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
 
     let start = new.len();
     let types_length = types.len() as u32;
-    let btf_header = [MAGIC, HEADER_LENGTH, 0, types_length, types_length, names.len() as u32];
+    let types_offset = 0;
+    let names_offset = types_length;
+    let btf_header =
+        [MAGIC, HEADER_LENGTH, types_offset, types_length, names_offset, names.len() as u32];
     new.extend(btf_header.map(u32::to_ne_bytes).concat());
     new.extend([types, names].concat());
 

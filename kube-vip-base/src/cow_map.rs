@@ -75,7 +75,7 @@ impl<K, V> CowMap<K, V> {
 
 impl<K: Ord, V> CowMap<K, V> {
     pub fn get(&self, key: &K) -> Option<&V> {
-        let (page, index) = self.place(key);
+        let (page, index) = self.search(key);
         let index = index.ok()?;
         let (_, value) = &self.pages[page][index];
         Some(value)
@@ -87,7 +87,7 @@ impl<K: Ord, V> CowMap<K, V> {
 
     /// The entries with keys at or after `key`, in order.
     pub fn starting_at(&self, key: &K) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V> {
-        let (page, Ok(index) | Err(index)) = self.place(key);
+        let (page, Ok(index) | Err(index)) = self.search(key);
         entries(self.pages.get(page..).unwrap_or_default()).skip(index)
     }
 
@@ -102,7 +102,7 @@ impl<K: Ord, V> CowMap<K, V> {
 
         std::iter::from_fn(move || {
             loop {
-                old.skip_common(&mut new);
+                old.skip_shared_pages(&mut new);
                 // Merge the two sorted sequences: the smaller key advances, and equal keys advance
                 // together.
                 let order = match (old.key(), new.key()) {
@@ -128,7 +128,7 @@ impl<K: Ord, V> CowMap<K, V> {
     }
 
     /// The index of the page for `key`, and the result of a binary search in that page.
-    fn place(&self, key: &K) -> (usize, Result<usize, usize>) {
+    fn search(&self, key: &K) -> (usize, Result<usize, usize>) {
         // Maps are often filled in key order.
         if let Some(page) = self.pages.last()
             && page.last().is_some_and(|(last, _)| last < key)
@@ -136,16 +136,17 @@ impl<K: Ord, V> CowMap<K, V> {
             return (self.pages.len() - 1, Err(page.len()));
         }
 
-        let after =
+        // The key belongs to the last page that starts at or before it.
+        let next_page =
             self.pages.partition_point(|page| page.first().is_some_and(|(first, _)| first <= key));
-        let Some(page) = after.checked_sub(1) else { return (0, Err(0)) };
+        let Some(page) = next_page.checked_sub(1) else { return (0, Err(0)) };
         (page, self.pages[page].binary_search_by(|(other, _)| other.cmp(key)))
     }
 }
 
 impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        let (page, Ok(index)) = self.place(key) else { return None };
+        let (page, Ok(index)) = self.search(key) else { return None };
         let pages = Arc::make_mut(&mut self.pages);
         let (_, value) = &mut Arc::make_mut(&mut pages[page])[index];
         Some(value)
@@ -157,9 +158,10 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
 
     /// Inserts or replaces an entry. A shared page is copied first, and a full one is split.
     pub fn insert(&mut self, key: K, value: V) {
-        let (page_index, index) = self.place(&key);
+        let (page_index, position) = self.search(&key);
         let pages = Arc::make_mut(&mut self.pages);
-        if index.is_err() {
+        let is_new = position.is_err();
+        if is_new {
             self.len += 1;
         }
 
@@ -169,7 +171,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
             return;
         };
         let page = Arc::make_mut(page);
-        match index {
+        match position {
             Ok(index) => page[index].1 = value,
             Err(index) => {
                 if page.len() == page.capacity() {
@@ -187,7 +189,7 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
     }
 
     pub fn remove(&mut self, key: &K) {
-        let (page_index, Ok(index)) = self.place(key) else { return };
+        let (page_index, Ok(index)) = self.search(key) else { return };
 
         let pages = Arc::make_mut(&mut self.pages);
         let page = Arc::make_mut(&mut pages[page_index]);
@@ -230,7 +232,8 @@ impl<'a, K, V> Cursor<'a, K, V> {
         Self { entries: &[], pages }
     }
 
-    fn skip_common(&mut self, other: &mut Self) {
+    /// Skips the pages that both maps share, if both cursors are at the start of a page.
+    fn skip_shared_pages(&mut self, other: &mut Self) {
         if !self.entries.is_empty() || !other.entries.is_empty() {
             return;
         }
@@ -341,7 +344,8 @@ mod tests {
         ) {
             let mut known: BTreeMap<u16, u8> = first.iter().copied().collect();
             let mut map: CowMap<u16, u8> = first.into_iter().collect();
-            let (before, copy) = (known.clone(), map.clone());
+            let before = known.clone();
+            let copy = map.clone();
             for (key, value) in changes {
                 let last = map.clone();
                 match value {

@@ -78,8 +78,11 @@ impl Symbol {
 
         let mut interner = interner_mut();
         let mut quota = interner.quotas.remove(namespace).unwrap_or_default();
+
         // A full quota regains the strings that have since turned out to be Node names.
-        if quota.symbols.len() >= MAX_PER_NAMESPACE && quota.nodes < interner.nodes.len() {
+        let is_full = quota.symbols.len() >= MAX_PER_NAMESPACE;
+        let has_new_nodes = quota.nodes < interner.nodes.len();
+        if is_full && has_new_nodes {
             quota.symbols.retain(|symbol| !interner.nodes.contains(symbol));
             quota.nodes = interner.nodes.len();
         }

@@ -48,6 +48,8 @@ impl fmt::Display for ConfigError {
         let Some((first, more)) = self.problems.split_first() else {
             return f.write_str(&self.source);
         };
+
+        // A problem with an origin names its flag or variable instead.
         if !self.source.is_empty() && first.origin.is_none() {
             f.write_str(&self.source)?;
             if let Some(line) = first.line {
@@ -55,6 +57,7 @@ impl fmt::Display for ConfigError {
             }
             f.write_str(": ")?;
         }
+
         write!(f, "{first}")?;
         if !more.is_empty() {
             write!(f, " (and {} more)", more.len())?;

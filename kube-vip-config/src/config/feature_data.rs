@@ -34,7 +34,7 @@ impl FeatureData {
         value.downcast_ref()
     }
 
-    /// Returns whether the value has changed.
+    /// Stores the value, or removes it if it is the default. Returns whether it has changed.
     pub fn set<T: FeatureValue + Default + Eq>(&mut self, value: T) -> bool {
         let value = Some(value).filter(|value| *value != T::default());
         if self.get() == value.as_ref() {
@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn values_are_kept_by_type_and_compared_by_content() {
-        let (mut one, mut other) = (FeatureData::default(), FeatureData::default());
+        let mut one = FeatureData::default();
+        let mut other = FeatureData::default();
         assert!(one.set(1_u8) && one.set(2_u16) && !one.set(1_u8));
         assert_eq!(
             (one.get::<u8>(), one.get::<u16>(), one.get::<u32>()),

@@ -105,12 +105,17 @@ impl Config {
         mut why: impl FnMut(&Self, IpAddr) -> Option<String>,
     ) -> Option<Self> {
         let services = self.services.clone();
-        let of_services = services
-            .values()
-            .flat_map(|service| service.vips.iter().map(|vip| (Some(&service.name), *vip)));
-        let named = self.vips.iter().filter(|(_, vip)| vip.named).map(|(vip, _)| (None, *vip));
+
         // Each VIP comes with the name of its Service, if it has one.
-        let vips: Vec<(Option<&Name>, IpAddr)> = of_services.chain(named).collect();
+        let mut vips: Vec<(Option<&Name>, IpAddr)> = Vec::new();
+        for service in services.values() {
+            vips.extend(service.vips.iter().map(|vip| (Some(&service.name), *vip)));
+        }
+        for (address, vip) in self.vips.iter() {
+            if vip.named {
+                vips.push((None, *address));
+            }
+        }
 
         let mut previous = None;
         let mut left_out = BTreeSet::new();

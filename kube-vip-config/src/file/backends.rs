@@ -31,14 +31,14 @@ pub(super) fn read(
     let mut has_url = false;
     for (index, (node, path)) in entry.list("backends").into_iter().enumerate() {
         let Some(section) = Section::new(node, path, &keys, entry.diagnostics) else { continue };
-        has_url |= section.text("url").or_else(|| section.text(RAW_URL)).is_some();
+        has_url |= section.text("url").is_some() || section.text(RAW_URL).is_some();
 
         let host = host(&section, vips, balancer.is_proxied);
         let port = if section.has("port") { section.port("port") } else { default_port };
         let weight = weight(&section);
         let options = options(&section, index, may_follow_port, balancer.is_proxied);
 
-        let Some((host, port)) = host.zip(port) else { continue };
+        let (Some(host), Some(port)) = (host, port) else { continue };
         let is_new = seen.insert((host.clone(), port));
         if !is_new {
             report_duplicate(&section, &host, port);

@@ -131,16 +131,21 @@ fn listen(entry: &Section<'_>, vips: &[IpAddr], is_ipv6_only: bool) -> Vec<IpAdd
 
     addresses.sort_unstable();
     addresses.dedup();
+    remove_covered_by_wildcards(&mut addresses, is_ipv6_only);
+    addresses
+}
 
-    // `::` covers all IPv6 addresses, and without `ipv6Only` IPv4 too. `0.0.0.0` covers IPv4.
+/// `::` covers all IPv6 addresses, and without `ipv6Only` IPv4 too. `0.0.0.0` covers IPv4.
+fn remove_covered_by_wildcards(addresses: &mut Vec<IpAddr>, is_ipv6_only: bool) {
     if addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
-        addresses
-            .retain(|other| if other.is_ipv4() { is_ipv6_only } else { other.is_unspecified() });
+        addresses.retain(|address| address.is_ipv4() || address.is_unspecified());
+        if !is_ipv6_only {
+            addresses.retain(IpAddr::is_ipv6);
+        }
     }
     if addresses.contains(&Ipv4Addr::UNSPECIFIED.into()) {
-        addresses.retain(|other| other.is_ipv6() || other.is_unspecified());
+        addresses.retain(|address| address.is_ipv6() || address.is_unspecified());
     }
-    addresses
 }
 
 /// Rejects a backend that is the proxy's own listener. The plan finds the loops that depend on the host.

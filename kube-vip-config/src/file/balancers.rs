@@ -75,7 +75,7 @@ impl Balancers {
 
 /// Reads all load balancers.
 pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers {
-    let mut seen = Seen::default();
+    let mut claims = Claims::default();
     let mut found = Balancers::default();
     let keys = [&KEYS[..], &balancer_options::KEYS, &proxy::KEYS, &proxy::TCP_KEYS].concat();
 
@@ -83,7 +83,7 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
         let Some(entry) = Section::new(node, path, &keys, section.diagnostics) else { continue };
         let protocol = match kind(&entry) {
             Kind::Http => {
-                add_http(&entry, defaults, &mut seen, &mut found);
+                add_http(&entry, defaults, &mut claims, &mut found);
                 continue;
             }
             Kind::Balanced(protocol) => Some(protocol),
@@ -93,8 +93,8 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
 
         let mut options = balancer_options::read(&entry, protocol, defaults.vips);
         if let Some(lb) = load_balancer(&entry, protocol, defaults, &mut options) {
-            seen.claim_name(&entry, &lb.name);
-            seen.claim_ports(&entry, &lb, &options);
+            claims.claim_name(&entry, &lb.name);
+            claims.claim_ports(&entry, &lb, &options);
             if options != BalancerOptions::default() {
                 found.options.insert(Arc::clone(&lb.name), options);
             }
@@ -105,14 +105,19 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
 }
 
 /// Parses a load balancer of type http, claims its name and port, and adds it to `found`.
-fn add_http(entry: &Section<'_>, defaults: &Defaults<'_>, seen: &mut Seen, found: &mut Balancers) {
+fn add_http(
+    entry: &Section<'_>,
+    defaults: &Defaults<'_>,
+    claims: &mut Claims,
+    found: &mut Balancers,
+) {
     let Some(lb) = http::read(entry, defaults) else { return };
 
-    seen.claim_name(entry, &lb.name);
+    claims.claim_name(entry, &lb.name);
     if lb.bind_to_vip {
-        seen.claim_vip_port(entry, Protocol::Tcp, lb.port, None);
+        claims.claim_vip_port(entry, Protocol::Tcp, lb.port, None);
     } else {
-        seen.claim_host_port(entry, Protocol::Tcp, lb.port, &BalancerOptions::default());
+        claims.claim_host_port(entry, Protocol::Tcp, lb.port, &BalancerOptions::default());
     }
 
     let options = BalancerOptions { proxy: proxy::read(entry), ..Default::default() };
@@ -124,7 +129,7 @@ fn add_http(entry: &Section<'_>, defaults: &Defaults<'_>, seen: &mut Seen, found
 
 /// The names and ports used so far, to detect duplicates.
 #[derive(Default)]
-struct Seen {
+struct Claims {
     names: BTreeMap<String, String>,
     /// The load balancers of each port by VIP; `None` stands for all addresses.
     frontends: BTreeMap<(Place, Protocol, u16), BTreeMap<Option<IpAddr>, String>>,
@@ -140,7 +145,7 @@ enum Place {
     Host(IpAddr),
 }
 
-impl Seen {
+impl Claims {
     fn claim_name(&mut self, entry: &Section<'_>, name: &str) {
         if let Some(other) = self.names.insert(name.to_owned(), entry.path.clone()) {
             let shown = quote(name);
@@ -155,8 +160,9 @@ impl Seen {
     fn claim_ports(&mut self, entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions) {
         let ports = lb.port..=options.proxy.last_port.unwrap_or(lb.port);
         if options.proxy.last_port.is_some() {
-            let addresses = lb.vips.as_ref().map_or(0, Vec::len).max(options.listen.len()).max(1);
-            self.range_sockets += ports.len() * addresses;
+            let vip_count = lb.vips.as_ref().map_or(0, Vec::len);
+            let sockets_per_port = vip_count.max(options.listen.len()).max(1);
+            self.range_sockets += ports.len() * sockets_per_port;
             if self.range_sockets > MAX_RANGE_SOCKETS {
                 let message =
                     format!("the ranges need over {MAX_RANGE_SOCKETS} sockets; use fewer ports");
@@ -201,23 +207,24 @@ impl Seen {
         port: u16,
         options: &BalancerOptions,
     ) {
-        let mut other = None;
+        let mut first_conflict = None;
         for wildcard in [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()] {
             let frontend = (Place::Host(wildcard), protocol, port);
             let mut addresses = options.listen.clone();
             addresses.retain(|address| address.is_ipv4() == wildcard.is_ipv4());
 
-            let previous_user = if options.listen.is_empty() || options.covers(wildcard) {
+            let uses_all_addresses = options.listen.is_empty() || options.covers(wildcard);
+            let previous_user = if uses_all_addresses {
                 self.claim(entry, frontend, None)
             } else if !addresses.is_empty() {
                 self.claim(entry, frontend, Some(&addresses))
             } else {
                 None
             };
-            other = other.or(previous_user);
+            first_conflict = first_conflict.or(previous_user);
         }
 
-        if let Some(other) = other {
+        if let Some(other) = first_conflict {
             self.conflicts += 1;
             entry.problem("port", port_in_use(protocol, port, "the hosts", &other));
         }
@@ -270,7 +277,7 @@ fn load_balancer(
         entry.missing("port", "missing; set the port clients connect to");
     }
 
-    let (bind_to_vip, vips) = resolve_binding(entry, defaults, options);
+    let Binding { bind_to_vip, vips } = resolve_binding(entry, defaults, options);
     let table_size = table_size(entry).unwrap_or(defaults.table_size);
     let affinity = affinity(entry);
     let affinity_timeout = affinity_timeout(entry);
@@ -346,39 +353,53 @@ fn validate(entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions, v
 
     // The notices could be wrong for the proxy, which connects across IP versions, and before names are resolved.
     let is_kernel_only = !options.is_proxied && options.listen.is_empty();
-    if (is_kernel_only || lb.backends.is_empty()) && options.names.is_empty() {
+    let has_dns_backends = !options.names.is_empty();
+    if !has_dns_backends && (is_kernel_only || lb.backends.is_empty()) {
         for notice in rules::backend_notices(lb, vips) {
             entry.diagnostics.notice(&entry.path_of("backends"), &notice);
         }
     }
 }
 
-/// Returns whether the port is on VIPs, and on which (`None` is all). It also gives a proxy without addresses the
-/// wildcard, and turns the proxy on for single host addresses.
+/// The VIPs that a load balancer's port is on.
+struct Binding {
+    bind_to_vip: bool,
+    /// `None` stands for all VIPs.
+    vips: Option<Vec<IpAddr>>,
+}
+
+/// Reads `bindToVip` and `vip`. For a port on the host's addresses, it also completes `listen` and `is_proxied`.
 fn resolve_binding(
     entry: &Section<'_>,
     defaults: &Defaults<'_>,
     options: &mut BalancerOptions,
-) -> (bool, Option<Vec<IpAddr>>) {
+) -> Binding {
     let vips = entry.subset("vip", defaults.vips);
     let bind_to_vip = entry.boolean("bindToVip").unwrap_or(vips.is_some());
-    if vips.is_some() && !bind_to_vip {
+    if bind_to_vip {
+        return Binding { bind_to_vip, vips };
+    }
+    if vips.is_some() {
         entry.problem("vip", "conflicts with `bindToVip: false`; remove one of them");
     }
 
-    if !bind_to_vip && options.is_proxied && options.listen.is_empty() {
+    if options.is_proxied && options.listen.is_empty() {
         options.listen.push(Ipv6Addr::UNSPECIFIED.into());
     }
 
-    let covered = Vec::from_iter(defaults.vips.iter().copied().filter(|vip| options.covers(*vip)));
-    if bind_to_vip || covered.is_empty() {
-        // The kernel balances either all of the host's addresses or none.
-        options.is_proxied |=
-            !bind_to_vip && options.listen.first().is_some_and(|address| !address.is_unspecified());
-        return (bind_to_vip, vips);
-    }
     // A wildcard in `listen` includes VIPs, so the port is on those too.
-    (true, Some(covered))
+    let covered = Vec::from_iter(defaults.vips.iter().copied().filter(|vip| options.covers(*vip)));
+    if !covered.is_empty() {
+        return Binding { bind_to_vip: true, vips: Some(covered) };
+    }
+
+    // The kernel balances either all of the host's addresses or none.
+    let has_specific_address =
+        options.listen.first().is_some_and(|address| !address.is_unspecified());
+    if has_specific_address {
+        options.is_proxied = true;
+    }
+    Binding { bind_to_vip: false, vips }
 }
 
 enum Kind {

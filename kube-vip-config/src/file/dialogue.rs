@@ -32,14 +32,15 @@ pub(super) fn read(section: &Section<'_>) -> Vec<Step> {
 
 /// The only one of `keys` that is set, and its text.
 fn one_of<'k>(section: &Section<'_>, keys: &[&'k str]) -> Option<(&'k str, String)> {
-    let mut all =
+    let mut values =
         keys.iter().flat_map(|key| section.strings(key).into_iter().map(|text| (*key, text)));
-    let (key, text) = all.next()?;
-    if all.next().is_some() || text.len() > MAX_BYTES {
-        section.problem(
-            key,
-            format!("expected one string of up to {MAX_BYTES} bytes, in {}", keys.join(" or ")),
-        );
+    let (key, text) = values.next()?;
+
+    let has_second_value = values.next().is_some();
+    if has_second_value || text.len() > MAX_BYTES {
+        let message =
+            format!("expected one string of up to {MAX_BYTES} bytes, in {}", keys.join(" or "));
+        section.problem(key, message);
         return None;
     }
     Some((key, text))

@@ -50,10 +50,7 @@ pub(super) fn ports(section: &Section<'_>) -> Option<PortRange> {
         return None;
     }
 
-    let range = text.value.split_once('-').and_then(|(first, last)| {
-        Some(PortRange { first: first.trim().parse().ok()?, last: last.trim().parse().ok()? })
-    });
-    match range {
+    match parse_port_range(&text.value) {
         Some(range) if !range.is_empty() && range.first >= 1024 => Some(range),
         _ => {
             let shown = quote(&text.value);
@@ -64,6 +61,11 @@ pub(super) fn ports(section: &Section<'_>) -> Option<PortRange> {
             None
         }
     }
+}
+
+fn parse_port_range(text: &str) -> Option<PortRange> {
+    let (first, last) = text.split_once('-')?;
+    Some(PortRange { first: first.trim().parse().ok()?, last: last.trim().parse().ok()? })
 }
 
 pub(super) fn mss_clamp(section: &Section<'_>) -> MssClamp {

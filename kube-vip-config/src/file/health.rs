@@ -96,7 +96,7 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     let mut tls = if uses_tls(section, kind) { Some(trust(section)?) } else { None };
     let (probe, test) = match kind {
         "http" | "https" => http(section, tls.take()),
-        _ => (Probe::Tcp, test(section, kind, timeout)),
+        _ => (Probe::Tcp, non_http_test(section, kind, timeout)),
     };
     let options = options(section, tls, test);
 
@@ -158,7 +158,7 @@ fn server_name(section: &Section<'_>) -> Option<String> {
 }
 
 /// What a check of a type other than HTTP does; `None` if it only connects, or is invalid.
-fn test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option<Test> {
+fn non_http_test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option<Test> {
     Some(match kind {
         "tls-hello" => Test::TlsHello,
         "mysql" => Test::MySql { user: section.name("user") },
@@ -184,18 +184,25 @@ fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
     let method = request_method(section);
     let headers = request_headers(section);
 
-    let listed = section.strings("status");
-    let mut statuses =
-        listed.iter().flat_map(|list| list.split(',')).filter_map(|text| status(section, text));
+    let mut statuses = status_ranges(section);
     // The probe holds the first range of statuses, and the test the others.
-    let probe = HttpProbe { path, host, status: statuses.next().unwrap_or(HEALTHY_STATUSES), tls };
-    let test = HttpTest {
-        method,
-        headers,
-        statuses: statuses.collect(),
-        body: dialogue::pattern(section),
-    };
-    (Probe::Http(probe), (test != HttpTest::default()).then_some(Test::Http(test)))
+    let status = if statuses.is_empty() { HEALTHY_STATUSES } else { statuses.remove(0) };
+    let probe = HttpProbe { path, host, status, tls };
+
+    let test = HttpTest { method, headers, statuses, body: dialogue::pattern(section) };
+    let needs_test = test != HttpTest::default();
+    (Probe::Http(probe), needs_test.then_some(Test::Http(test)))
+}
+
+/// Parses `status`, a list whose entries may themselves be separated by commas.
+fn status_ranges(section: &Section<'_>) -> Vec<(u16, u16)> {
+    let mut ranges = Vec::new();
+    for list in section.strings("status") {
+        for text in list.split(',') {
+            ranges.extend(status_range(section, text));
+        }
+    }
+    ranges
 }
 
 /// Parses `path`, which defaults to `/`.
@@ -256,7 +263,7 @@ fn status_code(text: &str) -> Option<u16> {
 }
 
 /// Parses a status code or a range such as `200-299`.
-fn status(section: &Section<'_>, text: &str) -> Option<(u16, u16)> {
+fn status_range(section: &Section<'_>, text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (status_code(first), status_code(last)) {
         (Some(first), Some(last)) if first <= last => Some((first, last)),
@@ -277,24 +284,21 @@ pub(super) fn trust(section: &Section<'_>) -> Option<Trust> {
     let file = section.text("caFile").map(|text| PathBuf::from(text.value));
     let skips_verification = section.boolean("insecureSkipVerify").unwrap_or(false);
 
-    let (key, message) = match (file, skips_verification) {
+    match (file, skips_verification) {
         (Some(file), false) if file.is_absolute() => return Some(Trust::CaFile(file)),
         (None, true) => return Some(Trust::Anybody),
-        (Some(file), false) => (
-            "caFile",
-            format!("{} is invalid: expected an absolute path", quote(&file.display().to_string())),
-        ),
-        (Some(_), true) => {
-            ("insecureSkipVerify", "conflicts with `caFile`; remove one of them".into())
+        (Some(file), false) => {
+            let shown = quote(&file.display().to_string());
+            section.problem("caFile", format!("{shown} is invalid: expected an absolute path"));
         }
-        (None, false) => (
-            "caFile",
-            "missing; set the path of a CA bundle for HTTPS, or set \
-             `insecureSkipVerify: true`"
-                .into(),
-        ),
-    };
-
-    section.problem(key, message);
+        (Some(_), true) => {
+            section.problem("insecureSkipVerify", "conflicts with `caFile`; remove one of them");
+        }
+        (None, false) => {
+            let message = "missing; set the path of a CA bundle for HTTPS, or set \
+                           `insecureSkipVerify: true`";
+            section.problem("caFile", message);
+        }
+    }
     None
 }

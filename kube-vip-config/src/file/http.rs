@@ -122,26 +122,25 @@ fn backend_ip(
     url_text: &str,
     explicit_address: Option<Located<String>>,
 ) -> Option<IpAddr> {
-    match (url.ip(), explicit_address) {
-        (Some(ip), None) => Some(ip),
-        (url_ip, Some(explicit_address)) => {
-            let ip = address(&explicit_address, section.diagnostics)?.value;
-            if url_ip.is_some_and(|url_ip| url_ip != ip) {
-                let message = format!("{ip} is not the address in the url; remove one of them");
-                section.problem("address", message);
-                return None;
-            }
-            Some(ip)
-        }
-        (None, None) => {
+    let url_ip = url.ip();
+    let Some(explicit_address) = explicit_address else {
+        if url_ip.is_none() {
             let message = format!(
                 "{} has a host name, which is not resolved; also set `address`",
                 quote(url_text)
             );
             section.problem("url", message);
-            None
         }
+        return url_ip;
+    };
+
+    let ip = address(&explicit_address, section.diagnostics)?.value;
+    if url_ip.is_some_and(|url_ip| url_ip != ip) {
+        let message = format!("{ip} is not the address in the url; remove one of them");
+        section.problem("address", message);
+        return None;
     }
+    Some(ip)
 }
 
 struct Url {

@@ -266,9 +266,10 @@ fn set_balancer(top: &mut Vec<Entry>, key: &str, line: u64, value: Value) {
         set(top, "loadBalancers", line, Value::List(vec![balancer]));
     }
 
-    let list = top.iter_mut().find(|entry| entry.is("loadBalancers"));
-    if let Some(Entry { value: Node { value: Value::List(list), .. }, .. }) = list
-        && let Some(Node { value: Value::Map(keys), .. }) = list.first_mut()
+    if let Some(entry) = top.iter_mut().find(|entry| entry.is("loadBalancers"))
+        && let Value::List(balancers) = &mut entry.value.value
+        && let Some(first) = balancers.first_mut()
+        && let Value::Map(keys) = &mut first.value
     {
         set(keys, key, line, value);
     }
@@ -281,16 +282,21 @@ fn boolean(text: &str) -> Value {
 
 /// Parses a peer list, merging the addresses of entries with the same id.
 fn peers(text: &str, line: u64) -> Vec<Value> {
-    // Each peer's id, port and addresses.
-    let mut found: Vec<(&str, Option<&str>, Vec<&str>)> = Vec::new();
+    struct MergedPeer<'a> {
+        id: &'a str,
+        port: Option<&'a str>,
+        addresses: Vec<&'a str>,
+    }
+
+    let mut merged: Vec<MergedPeer<'_>> = Vec::new();
     for PeerSpec { id, address, port } in words::list(text).filter_map(PeerSpec::parse) {
-        match found.iter_mut().find(|(known, ..)| *known == id) {
-            Some((_, _, addresses)) => addresses.push(address),
-            None => found.push((id, port, vec![address])),
+        match merged.iter_mut().find(|host| host.id == id) {
+            Some(host) => host.addresses.push(address),
+            None => merged.push(MergedPeer { id, port, addresses: vec![address] }),
         }
     }
 
-    found.into_iter().map(|(id, port, addresses)| peer(id, port, &addresses, line)).collect()
+    merged.iter().map(|host| peer(host.id, host.port, &host.addresses, line)).collect()
 }
 
 fn peer(id: &str, port: Option<&str>, addresses: &[&str], line: u64) -> Value {

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use anyhow::{bail, ensure};
 use ipnet::IpNet;
 
 use super::reader::{Located, Section, address};
@@ -124,29 +125,29 @@ impl Reader<'_> {
         let words = entry.string_list("podCIDR");
         let mut pods: Vec<IpNet> = Vec::new();
         for Located { value, line, path } in &words {
-            let shown = quote(value);
-            let refusal = match value.parse::<IpNet>() {
-                Err(_) => "is invalid: expected a CIDR, e.g. 10.244.1.0/24".to_owned(),
-                Ok(net) if net != net.trunc() => format!("has host bits set; use {}", net.trunc()),
-                Ok(net) if net.prefix_len() == 0 => {
-                    "is invalid: a Pod CIDR cannot be /0".to_owned()
+            match self.pod_network(value, &pods) {
+                Ok(network) => pods.push(network),
+                Err(error) => {
+                    entry.diagnostics.problem(*line, path, format!("{} {error}", quote(value)));
                 }
-                Ok(net) if self.vips.iter().any(|vip| net.contains(vip)) => {
-                    "must not contain a VIP".to_owned()
-                }
-                Ok(net)
-                    if pods.iter().any(|other| other.addr().is_ipv4() == net.addr().is_ipv4()) =>
-                {
-                    "exceeds the limit of one Pod CIDR per IP family".to_owned()
-                }
-                Ok(net) => {
-                    pods.push(net);
-                    continue;
-                }
-            };
-            entry.diagnostics.problem(*line, path, format!("{shown} {refusal}"));
+            }
         }
         (pods.len() == words.len()).then_some(pods)
+    }
+
+    /// Parses one Pod CIDR of a host that already has `earlier`. The error continues a sentence that starts with it.
+    fn pod_network(&self, text: &str, earlier: &[IpNet]) -> anyhow::Result<IpNet> {
+        let Ok(network) = text.parse::<IpNet>() else {
+            bail!("is invalid: expected a CIDR, e.g. 10.244.1.0/24");
+        };
+        ensure!(network == network.trunc(), "has host bits set; use {}", network.trunc());
+        ensure!(network.prefix_len() != 0, "is invalid: a Pod CIDR cannot be /0");
+        ensure!(!self.vips.iter().any(|vip| network.contains(vip)), "must not contain a VIP");
+
+        let is_ipv4 = network.addr().is_ipv4();
+        let is_family_taken = earlier.iter().any(|other| other.addr().is_ipv4() == is_ipv4);
+        ensure!(!is_family_taken, "exceeds the limit of one Pod CIDR per IP family");
+        Ok(network)
     }
 
     /// Parses a peer's `address`, which may be a list; `None` if it is missing or any entry is invalid.
@@ -168,7 +169,9 @@ impl Reader<'_> {
                 None => addresses.push(ip),
             }
         }
-        (!addresses.is_empty() && addresses.len() == words.len()).then_some(addresses)
+
+        let are_all_valid = addresses.len() == words.len();
+        (are_all_valid && !addresses.is_empty()).then_some(addresses)
     }
 }
 

@@ -278,13 +278,15 @@ fn render(config: &Config) -> String {
     let join = |ips: &[IpAddr]| ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let peer = |peer: &Peer| {
         let pods: Vec<_> = peer.pods.iter().map(ToString::to_string).collect();
-        let (id, addresses) = (&peer.id, join(&peer.addresses));
+        let id = &peer.id;
+        let addresses = join(&peer.addresses);
         format!(
             "{{id: {id}, address: '{addresses}', port: {}, podCIDR: '{}'}}",
             peer.port,
             pods.join(",")
         )
     };
+
     let ports = config.nat_ports.map(|range| format!("natPorts: {}-{}\n", range.first, range.last));
     let ports = ports.unwrap_or_default();
     let mut text = format!(
@@ -301,6 +303,7 @@ fn render(config: &Config) -> String {
         config.log_data_plane,
         config.keep_on_exit,
     );
+
     if let Some(path) = &config.cgroup_root {
         text.insert_str(0, &format!("cgroupRoot: '{}'\n", path.display()));
     }
@@ -317,6 +320,7 @@ fn render(config: &Config) -> String {
         LocalClients::None => "none",
     };
     text.insert_str(0, &format!("localClients: {whose}\n"));
+
     for other in &config.remote_peers {
         writeln!(text, "- {}", peer(other)).unwrap();
     }
@@ -326,25 +330,33 @@ fn render(config: &Config) -> String {
         let kinds = if *by_kind { ", auto" } else { "" };
         writeln!(text, "replyDevices: '{}{kinds}'", names.join(",")).unwrap();
     }
+
     text += "loadBalancers:\n";
     for lb in &config.load_balancers {
-        text += &render_check(lb);
-        let affinity = if lb.affinity == Affinity::None { "None" } else { "ClientIP" };
-        writeln!(
-            text,
-            "  name: '{}'\n  type: {}\n  port: {}\n  bindToVip: {}\n  tableSize: {}\n  sessionAffinity: {affinity}\n  sessionAffinityTimeout: {}s\n  \
-             forwardingMethod: {}\n  natSource: {}\n  backends:",
-            lb.name.replace('\'', "''"), lb.protocol.name(), lb.port, lb.bind_to_vip, lb.table_size.slots(), lb.affinity_timeout.as_secs(),
-            lb.forwarding.word(), if lb.nat_source == NatSource::Vip { "vip" } else { "node" },
-        ).unwrap();
-        for backend in lb.backends.iter() {
-            writeln!(
-                text,
-                "  - {{address: '{}', port: {}, weight: {}}}",
-                backend.address, backend.port, backend.weight
-            )
-            .unwrap();
-        }
+        text += &render_balancer(lb);
+    }
+    text
+}
+
+/// Renders an entry of `loadBalancers`.
+fn render_balancer(lb: &LoadBalancer) -> String {
+    let affinity = if lb.affinity == Affinity::None { "None" } else { "ClientIP" };
+    let nat_source = if lb.nat_source == NatSource::Vip { "vip" } else { "node" };
+
+    let mut text = render_check(lb);
+    writeln!(text, "  name: '{}'", lb.name.replace('\'', "''")).unwrap();
+    writeln!(text, "  type: {}", lb.protocol.name()).unwrap();
+    writeln!(text, "  port: {}", lb.port).unwrap();
+    writeln!(text, "  bindToVip: {}", lb.bind_to_vip).unwrap();
+    writeln!(text, "  tableSize: {}", lb.table_size.slots()).unwrap();
+    writeln!(text, "  sessionAffinity: {affinity}").unwrap();
+    writeln!(text, "  sessionAffinityTimeout: {}s", lb.affinity_timeout.as_secs()).unwrap();
+    writeln!(text, "  forwardingMethod: {}", lb.forwarding.word()).unwrap();
+    writeln!(text, "  natSource: {nat_source}").unwrap();
+
+    text += "  backends:\n";
+    for Backend { address, port, weight, .. } in lb.backends.iter() {
+        writeln!(text, "  - {{address: '{address}', port: {port}, weight: {weight}}}").unwrap();
     }
     text
 }
@@ -363,13 +375,15 @@ fn render_check(lb: &LoadBalancer) -> String {
         let ranges: Vec<_> = ranges.iter().map(ToString::to_string).collect();
         text.insert_str(1, &format!(" sourceRanges: '{}'\n ", ranges.join(", ")));
     }
+
     let Some(check) = &lb.health_check else { return text + "    type: none\n" };
     let kind = match &check.probe {
         Probe::Tcp => "tcp",
         Probe::Http(http) if http.tls.is_none() => "http",
         Probe::Http(_) => "https",
     };
-    let (period, timeout) = (check.period.as_millis(), check.timeout.as_millis());
+    let period = check.period.as_millis();
+    let timeout = check.timeout.as_millis();
     write!(
         text,
         "    type: {kind}\n    period: {period}ms\n    timeout: {timeout}ms\n    fall: {}\n    rise: {}\n",
@@ -379,6 +393,7 @@ fn render_check(lb: &LoadBalancer) -> String {
     if let Some(port) = check.port {
         writeln!(text, "    port: {port}").unwrap();
     }
+
     let Probe::Http(http) = &check.probe else { return text };
     let (first, last) = http.status;
     writeln!(text, "    path: '{}'\n    status: {first}-{last}", http.path).unwrap();

@@ -63,15 +63,7 @@ pub(super) fn read(
     let method = method.as_ref().map(|text| text.value.as_str());
 
     if section.has("vrrp") || method == Some("vrrp") {
-        for (key, conflicts) in [
-            ("election", method.is_some_and(|method| method != "vrrp")),
-            ("singleNode", single_node),
-            ("quorum", section.has("quorum")),
-        ] {
-            if conflicts {
-                section.problem(key, "conflicts with `vrrp`; remove one of them");
-            }
-        }
+        report_conflicts_with_vrrp(section, method, single_node);
         return by_vrrp(section, vips);
     }
 
@@ -92,6 +84,19 @@ pub(super) fn read(
     }
     let election = Election::Quorum(Box::new(quorum));
     ParsedElection { election, preferences, ..ParsedElection::default() }
+}
+
+fn report_conflicts_with_vrrp(section: &Section<'_>, method: Option<&str>, single_node: bool) {
+    let message = "conflicts with `vrrp`; remove one of them";
+    if method.is_some_and(|method| method != "vrrp") {
+        section.problem("election", message);
+    }
+    if single_node {
+        section.problem("singleNode", message);
+    }
+    if section.has("quorum") {
+        section.problem("quorum", message);
+    }
 }
 
 /// Reports the ignored keys or the invalid `election` of a host that uses neither a quorum nor VRRP.

@@ -436,18 +436,15 @@ pub(super) fn address(
     text: &Located<String>,
     diagnostics: &Diagnostics,
 ) -> Option<Located<IpAddr>> {
-    let message = match text.value.parse::<IpAddr>() {
-        Ok(address) => match rules::unicast(address, &text.value) {
-            Some(refusal) => refusal,
-            None => {
-                return Some(Located { value: address, line: text.line, path: text.path.clone() });
-            }
-        },
-        Err(_) => invalid_address(&text.value),
+    let Ok(address) = text.value.parse::<IpAddr>() else {
+        diagnostics.problem(text.line, &text.path, invalid_address(&text.value));
+        return None;
     };
-
-    diagnostics.problem(text.line, &text.path, message);
-    None
+    if let Some(message) = rules::unicast(address, &text.value) {
+        diagnostics.problem(text.line, &text.path, message);
+        return None;
+    }
+    Some(Located { value: address, line: text.line, path: text.path.clone() })
 }
 
 fn invalid_address(text: &str) -> String {

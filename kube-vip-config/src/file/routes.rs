@@ -20,7 +20,8 @@ pub(super) fn read(top: &Section<'_>, vips: &[IpAddr]) -> Vec<VipRoute> {
 
 /// Parses one route. Its `vip` may be omitted if the file has only one.
 fn route(section: &Section<'_>, vips: &[IpAddr]) -> Option<VipRoute> {
-    let [vip] = section.subset("vip", vips).as_deref().unwrap_or(vips)[..] else {
+    let selected = section.subset("vip", vips);
+    let &[vip] = selected.as_deref().unwrap_or(vips) else {
         section.problem("vip", "expected the one VIP that the route follows");
         return None;
     };
@@ -28,18 +29,14 @@ fn route(section: &Section<'_>, vips: &[IpAddr]) -> Option<VipRoute> {
     let gateway = section.address("via");
     let source = section.address("source");
     let text = section.required_text("to", "set a network, or default")?.value;
-    // `default` has the IP version of the gateway, or else of the VIP.
-    let destination = match (section.is("to", "default"), gateway.unwrap_or(vip)) {
-        (true, IpAddr::V4(_)) => IpNet::new(Ipv4Addr::UNSPECIFIED.into(), 0).ok(),
-        (true, IpAddr::V6(_)) => IpNet::new(Ipv6Addr::UNSPECIFIED.into(), 0).ok(),
-        (false, _) => text.parse().ok().or(text.parse::<IpAddr>().ok().map(IpNet::from)),
+
+    let destination = if section.is("to", "default") {
+        default_network(gateway.unwrap_or(vip))
+    } else {
+        parse_network(&text)
     };
-    let destination = destination.filter(|net| {
-        [gateway, source]
-            .into_iter()
-            .flatten()
-            .all(|address| address.is_ipv4() == net.addr().is_ipv4())
-    });
+    let destination = destination
+        .filter(|network| is_same_family(network, gateway) && is_same_family(network, source));
     let Some(destination) = destination else {
         let expected = "a network like 10.1.0.0/16, of the same IP version as `via` and `source`";
         section.problem("to", format!("{} is invalid: expected {expected}", quote(&text)));
@@ -55,4 +52,23 @@ fn route(section: &Section<'_>, vips: &[IpAddr]) -> Option<VipRoute> {
         metric: section.number("metric", 0, u32::MAX),
         table: section.number("table", 1, u32::MAX),
     })
+}
+
+/// The destination of a default route in the IP version of `address`.
+fn default_network(address: IpAddr) -> Option<IpNet> {
+    let unspecified: IpAddr = match address {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    IpNet::new(unspecified, 0).ok()
+}
+
+/// Parses a CIDR or a single address.
+fn parse_network(text: &str) -> Option<IpNet> {
+    text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+}
+
+/// Whether `address`, if there is one, has the IP version of `network`.
+fn is_same_family(network: &IpNet, address: Option<IpAddr>) -> bool {
+    address.is_none_or(|address| address.is_ipv4() == network.addr().is_ipv4())
 }

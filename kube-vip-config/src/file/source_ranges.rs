@@ -29,17 +29,19 @@ pub(super) fn networks(entry: &Section<'_>, key: &str) -> Vec<IpNet> {
     let mut ranges = Vec::new();
     for Located { value, line, path } in entry.string_list(key) {
         let network = value.parse::<IpNet>().or_else(|_| value.parse::<IpAddr>().map(IpNet::from));
-        let refusal = match network {
-            Err(_) => "is invalid: expected a CIDR, e.g. 192.168.1.0/24".to_owned(),
-            Ok(net) if net != net.trunc() => format!("has host bits set; use {}", net.trunc()),
-            Ok(net) => {
-                if !ranges.contains(&net) {
-                    ranges.push(net);
-                }
-                continue;
-            }
+        let Ok(network) = network else {
+            let message =
+                format!("{} is invalid: expected a CIDR, e.g. 192.168.1.0/24", quote(&value));
+            entry.diagnostics.problem(line, &path, message);
+            continue;
         };
-        entry.diagnostics.problem(line, &path, format!("{} {refusal}", quote(&value)));
+
+        if network != network.trunc() {
+            let message = format!("{} has host bits set; use {}", quote(&value), network.trunc());
+            entry.diagnostics.problem(line, &path, message);
+        } else if !ranges.contains(&network) {
+            ranges.push(network);
+        }
     }
     ranges
 }

@@ -59,6 +59,7 @@ pub(super) fn read_tree(
     let (found, mut notices) = diagnostics.into_parts();
     let mut problems = given.problems(single_node);
     problems.extend(found.into_iter().map(|problem| given.name(problem)));
+
     match parsed {
         Some(mut config) if problems.is_empty() => {
             notices.extend(given.notices(root));
@@ -172,18 +173,7 @@ fn report_if_none_on_vip(
 /// The VIPs: `vip`, else `address` where that is an IP address. Also returns the subnets that `vip` names.
 fn vips(section: &Section<'_>) -> (Vec<IpAddr>, Vec<IpNet>) {
     let mut words = section.string_list("vip");
-    let mut subnets = Vec::new();
-    // A prefix length is split off, so that only the address remains. `/0` stays, and is refused as an address.
-    for word in &mut words {
-        if let Ok(subnet) = word.value.parse::<IpNet>()
-            && subnet.prefix_len() > 0
-        {
-            word.value = subnet.addr().to_string();
-            if subnet.prefix_len() < subnet.max_prefix_len() {
-                subnets.push(subnet);
-            }
-        }
-    }
+    let subnets = strip_prefix_lengths(&mut words);
 
     let address_key = section.text("address");
     let mut found: Vec<Located<IpAddr>> =
@@ -193,6 +183,23 @@ fn vips(section: &Section<'_>) -> (Vec<IpAddr>, Vec<IpNet>) {
     }
 
     (valid_vips(section, found), subnets)
+}
+
+/// Reduces each CIDR in `words` to its address, and returns those that are larger than one address. `/0` stays, and is
+/// later refused as an address.
+fn strip_prefix_lengths(words: &mut [Located<String>]) -> Vec<IpNet> {
+    let mut subnets = Vec::new();
+    for word in words {
+        if let Ok(subnet) = word.value.parse::<IpNet>()
+            && subnet.prefix_len() > 0
+        {
+            word.value = subnet.addr().to_string();
+            if subnet.prefix_len() < subnet.max_prefix_len() {
+                subnets.push(subnet);
+            }
+        }
+    }
+    subnets
 }
 
 /// Reads `address`, which counts only if `vip` has no words.
@@ -299,11 +306,11 @@ fn limits(
     peers: Option<&Peers>,
     load_balancers: &[LoadBalancer],
 ) -> Limits {
-    let mut known = BTreeSet::<IpAddr>::new();
+    let mut host_addresses = BTreeSet::<IpAddr>::new();
     if let Some(peers) = peers {
         for peer in peers.remote.iter().chain([&peers.local]) {
-            known.extend(&peer.addresses);
+            host_addresses.extend(&peer.addresses);
         }
     }
-    limits::read(section, &RequiredEntries::of(vips.len(), known.len(), load_balancers))
+    limits::read(section, &RequiredEntries::of(vips.len(), host_addresses.len(), load_balancers))
 }

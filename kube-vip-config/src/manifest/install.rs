@@ -63,11 +63,13 @@ fn config_map(
     settings: &Settings,
     pools: &BTreeMap<String, String>,
 ) -> anyhow::Result<Option<Value>> {
+    let needs_pool = settings.allocates() && !settings.is_on("metallb_enable");
     ensure!(
-        !pools.is_empty() || settings.is_on("metallb_enable") || !settings.allocates(),
+        !needs_pool || !pools.is_empty(),
         "no address pool; pass unused addresses of the nodes' network, like --pool \
          192.168.0.200-192.168.0.220, or --metallb to use MetalLB's objects"
     );
+
     check_pools(pools).map_err(|error| anyhow!("--pool {error}"))?;
     for pool in pools.values() {
         check_host_bits(pool)?;

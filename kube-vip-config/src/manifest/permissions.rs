@@ -31,14 +31,14 @@ pub(super) enum Breadth<'a> {
 struct Requirements {
     services: bool,
     /// The agent discovers peers from Nodes, and annotates its own.
-    balances: bool,
-    labels: bool,
+    discovers_peers: bool,
+    labels_node: bool,
     /// The agent looks for the Pods of other load balancers at every start.
     looks_for_pods: bool,
     /// The agent reads its drain state and BGP peers from its Node.
-    routes: bool,
+    announces_routes: bool,
     /// Services have Leases of their own, in their namespaces.
-    elects_each: bool,
+    has_per_service_leases: bool,
 }
 
 impl Requirements {
@@ -48,22 +48,22 @@ impl Requirements {
         let is_use_unknown = !is_on("cp_enable") && !is_on("svc_enable");
         Self {
             services: is_use_unknown || is_on("svc_enable"),
-            balances: is_use_unknown
+            discovers_peers: is_use_unknown
                 || is_on("svc_enable")
                 || is_on("lb_enable")
                 || is_on("vip_wireguard")
                 || is_raft(settings),
-            routes: is_on("bgp_enable") || is_on("vip_routingtable"),
+            announces_routes: is_on("bgp_enable") || is_on("vip_routingtable"),
             looks_for_pods: is_use_unknown || settings.takeover() != Takeover::Implied,
-            labels: is_use_unknown || is_on("enable_node_labeling"),
-            elects_each: is_use_unknown
+            labels_node: is_use_unknown || is_on("enable_node_labeling"),
+            has_per_service_leases: is_use_unknown
                 || (is_on("svc_enable") && PER_SERVICE_LEASES.into_iter().any(is_on)),
         }
     }
 }
 
-/// The main role's rules. With `role` (a namespaced Role), cluster-scoped resources are omitted.
-pub(super) fn rules(settings: &Settings, role: bool, breadth: Breadth<'_>) -> Vec<Value> {
+/// The main role's rules. A namespaced Role omits cluster-scoped resources.
+pub(super) fn rules(settings: &Settings, is_namespaced: bool, breadth: Breadth<'_>) -> Vec<Value> {
     let needs = Requirements::of(settings);
     let mut rules = Vec::new();
     if needs.services {
@@ -74,11 +74,11 @@ pub(super) fn rules(settings: &Settings, role: bool, breadth: Breadth<'_>) -> Ve
         ]);
     }
 
-    if !role {
+    if !is_namespaced {
         rules.extend(cluster_rules(settings, &needs, breadth));
     }
 
-    if needs.elects_each || role {
+    if needs.has_per_service_leases || is_namespaced {
         rules.push(rule(LEASES, &["leases"], &["get", "list", "watch", "create", "update"]));
     } else if needs.services {
         // Agents with svc_election may still hold a Service's own Lease. Only `get` has leader-election priority.
@@ -90,12 +90,12 @@ pub(super) fn rules(settings: &Settings, role: bool, breadth: Breadth<'_>) -> Ve
 /// The rules that only a ClusterRole can grant.
 fn cluster_rules(settings: &Settings, needs: &Requirements, breadth: Breadth<'_>) -> Vec<Value> {
     let mut rules = Vec::new();
-    if needs.balances || needs.labels || needs.routes {
+    if needs.discovers_peers || needs.labels_node || needs.announces_routes {
         let mut verbs = vec!["list"];
-        if needs.balances || needs.labels {
+        if needs.discovers_peers || needs.labels_node {
             verbs.push("patch");
         }
-        if needs.balances || needs.routes {
+        if needs.discovers_peers || needs.announces_routes {
             verbs.push("watch");
         }
         rules.push(rule(&[""], &["nodes"], &verbs));
@@ -161,7 +161,7 @@ pub(super) fn leases(
     breadth: Breadth<'_>,
 ) -> BTreeMap<String, Vec<Value>> {
     // The main role then allows all Leases already.
-    if Requirements::of(settings).elects_each {
+    if Requirements::of(settings).has_per_service_leases {
         return BTreeMap::new();
     }
 
@@ -237,7 +237,7 @@ pub(super) fn rule(groups: &[&str], resources: &[&str], verbs: &[&str]) -> Value
 }
 
 /// Go kube-vip's RBAC rules, most of which this agent does not need.
-pub(super) fn go_kube_vip_rules(role: bool) -> Vec<Value> {
+pub(super) fn go_kube_vip_rules(is_namespaced: bool) -> Vec<Value> {
     let change = ["list", "get", "watch", "update"];
     let mut rules = vec![
         rule(&[""], &["services/status"], &["update"]),
@@ -247,7 +247,7 @@ pub(super) fn go_kube_vip_rules(role: bool) -> Vec<Value> {
         rule(&["discovery.k8s.io"], &["endpointslices"], &change),
         rule(&[""], &["pods"], &["list"]),
     ];
-    if !role {
+    if !is_namespaced {
         // `ServiceCIDR` objects are cluster-scoped.
         rules.push(rule(&["networking.k8s.io"], &["servicecidrs"], &["list", "get", "watch"]));
     }

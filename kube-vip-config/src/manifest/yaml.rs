@@ -107,16 +107,17 @@ fn is_plain(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_hexdigit() || "+-._: xoXOtTzZiInN".contains(c))
         && text.matches('.').count() < 2;
 
+    let starts_with_document_marker = text.starts_with("---") || text.starts_with("...");
+    let has_key_or_comment = text.ends_with(':') || text.contains(": ") || text.contains(" #");
+    let is_reserved = RESERVED_WORDS.contains(&text.to_ascii_lowercase().as_str());
+
     starts_plainly
         && (is_address || !looks_like_number)
-        // YAML document markers.
-        && !text.starts_with("---")
-        && !text.starts_with("...")
-        && !text.ends_with([' ', ':'])
-        && !text.contains(": ")
-        && !text.contains(" #")
+        && !starts_with_document_marker
+        && !has_key_or_comment
+        && !is_reserved
+        && !text.ends_with(' ')
         && !text.chars().any(is_unprintable)
-        && !RESERVED_WORDS.contains(&text.to_ascii_lowercase().as_str())
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use anyhow::{Result, bail};
+
 use super::resolve::{Origin, Problem};
 use super::setting::{Empty, Kind, Setting};
 use super::table::{self, NameKind, OLD, ObsoleteSetting};
@@ -94,10 +96,10 @@ impl File {
     }
 
     fn add_value(&mut self, setting: &Setting, value: &Node, place: String) {
-        match text(setting.kind, value) {
+        match flag_text(setting.kind, value) {
             Ok(Some(text)) => self.values.push(Line { setting: setting.name, text, place }),
             Ok(None) => {}
-            Err(message) => self.problems.push(Problem { place, message }),
+            Err(error) => self.problems.push(Problem { place, message: error.to_string() }),
         }
     }
 
@@ -146,11 +148,11 @@ fn unknown_key(path: &str) -> String {
 }
 
 /// Converts a YAML value to flag syntax; `None` for null.
-fn text(kind: Kind, node: &Node) -> Result<Option<String>, String> {
-    Ok(Some(match &node.value {
+fn flag_text(kind: Kind, node: &Node) -> Result<Option<String>> {
+    let text = match &node.value {
         Value::Null => return Ok(None),
         Value::List(list) if kind == Kind::List => {
-            let words: Result<Vec<_>, _> = list.iter().map(word).collect();
+            let words: Result<Vec<_>> = list.iter().map(word).collect();
             words?.join(",")
         }
         Value::Map(entries) if kind == Kind::Object => {
@@ -160,14 +162,21 @@ fn text(kind: Kind, node: &Node) -> Result<Option<String>, String> {
             }
             serde_json::Value::Object(object).to_string()
         }
-        Value::Text(text) if kind == Kind::Bool => {
-            words::yes_or_no(text).map_or_else(|| text.clone(), |value| value.to_string())
-        }
+        Value::Text(text) if kind == Kind::Bool => canonical_boolean(text),
         _ => word(node)?,
-    }))
+    };
+    Ok(Some(text))
 }
 
-fn word(node: &Node) -> Result<String, String> {
+/// Rewrites YAML 1.1 booleans such as `yes` to `true` or `false`, and keeps any other text.
+fn canonical_boolean(text: &str) -> String {
+    match words::yes_or_no(text) {
+        Some(is_on) => is_on.to_string(),
+        None => text.to_owned(),
+    }
+}
+
+fn word(node: &Node) -> Result<String> {
     match &node.value {
         Value::Null => Ok(String::new()),
         Value::Bool(value) => Ok(value.to_string()),
@@ -175,51 +184,47 @@ fn word(node: &Node) -> Result<String, String> {
         Value::Float(value) => Ok(value.to_string()),
         Value::Text(text) => Ok(text.clone()),
         Value::Map(entries) => router(entries),
-        Value::List(_) => Err("expected a single value, found a list".to_owned()),
+        Value::List(_) => bail!("expected a single value, found a list"),
     }
 }
 
 /// Converts a BGP peer map to `address:as:password:multihop:port:options:bfd`.
-fn router(entries: &[Entry]) -> Result<String, String> {
+fn router(entries: &[Entry]) -> Result<String> {
     const KEYS: [&str; 7] = ["address", "as", "password", "multiHop", "port", "options", "bfd"];
 
-    let mut words = vec![String::new(); KEYS.len()];
+    let mut fields = vec![String::new(); KEYS.len()];
     for Entry { key, value, .. } in entries {
         let Some(index) = KEYS.iter().position(|known| known.eq_ignore_ascii_case(key)) else {
-            let hint = nearest(key, &KEYS).map_or_else(
-                || format!("expected one of {}", KEYS.join(", ")),
-                |near| format!("did you mean {near}?"),
-            );
-            return Err(format!("unknown key {}; {hint}", quote(key)));
+            let hint = match nearest(key, &KEYS) {
+                Some(near) => format!("did you mean {near}?"),
+                None => format!("expected one of {}", KEYS.join(", ")),
+            };
+            bail!("unknown key {}; {hint}", quote(key));
         };
 
-        words[index] = match (KEYS[index], &value.value) {
+        fields[index] = match (KEYS[index], &value.value) {
             ("options", Value::Map(options)) => router_options(options)?,
-            (key, Value::Map(_)) => {
-                return Err(format!("{key}: expected a single value, found a map"));
-            }
+            (key, Value::Map(_)) => bail!("{key}: expected a single value, found a map"),
             ("bfd", _) => router_bfd(value)?,
-            ("multiHop", Value::Text(text)) => {
-                words::yes_or_no(text).map_or_else(|| text.clone(), |is_on| is_on.to_string())
-            }
+            ("multiHop", Value::Text(text)) => canonical_boolean(text),
             _ => word(value)?,
         };
     }
 
     // Colons separate the fields, so an IPv6 address needs brackets.
-    let address = &mut words[0];
+    let address = &mut fields[0];
     if address.contains(':') && !address.starts_with('[') && !address.starts_with("unnumbered:") {
         *address = format!("[{address}]");
     }
-    Ok(words.join(":").trim_end_matches(':').to_owned())
+    Ok(fields.join(":").trim_end_matches(':').to_owned())
 }
 
 /// Converts a map to `key=value;key=value`. The items of a list are separated by blanks.
-fn router_options(entries: &[Entry]) -> Result<String, String> {
+fn router_options(entries: &[Entry]) -> Result<String> {
     let mut options = Vec::new();
     for Entry { key, value, .. } in entries {
         let text = match &value.value {
-            Value::List(items) => items.iter().map(word).collect::<Result<Vec<_>, _>>()?.join(" "),
+            Value::List(items) => items.iter().map(word).collect::<Result<Vec<_>>>()?.join(" "),
             _ => word(value)?,
         };
         options.push(format!("{key}={text}"));
@@ -230,7 +235,7 @@ fn router_options(entries: &[Entry]) -> Result<String, String> {
 /// Converts a peer's `bfd` to a boolean or timers.
 ///
 /// Anything but a switch or timers would be read as the end of the last option, which may contain colons.
-fn router_bfd(node: &Node) -> Result<String, String> {
+fn router_bfd(node: &Node) -> Result<String> {
     let text = word(node)?;
     if text.is_empty() || text.contains(';') {
         return Ok(text);
@@ -239,7 +244,7 @@ fn router_bfd(node: &Node) -> Result<String, String> {
     match words::yes_or_no(&text).or_else(|| words::boolean(&text)) {
         Some(is_on) => Ok(is_on.to_string()),
         None => {
-            Err(format!("bfd: {} is invalid: expected true, false or true;300;300;3", quote(&text)))
+            bail!("bfd: {} is invalid: expected true, false or true;300;300;3", quote(&text))
         }
     }
 }

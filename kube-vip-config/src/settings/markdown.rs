@@ -32,18 +32,27 @@ pub fn page() -> String {
         }
     }
 
-    page += "\n## Obsolete settings\n\nAccepted but ignored; the reason is logged.\n\n| flags, \
+    append_obsolete_settings(&mut page);
+    page
+}
+
+/// Appends a table with one row for each reason why settings are obsolete.
+fn append_obsolete_settings(page: &mut String) {
+    *page += "\n## Obsolete settings\n\nAccepted but ignored; the reason is logged.\n\n| flags, \
      variables and keys | reason |\n|---|---|\n";
+
     let mut reasons: Vec<&str> = OLD.iter().map(|old| old.why).collect();
     reasons.dedup();
     for why in reasons {
-        let names = OLD.iter().filter(|old| old.why == why).map(|old| match old.place {
-            NameKind::Variable | NameKind::Key => format!("`{}`", old.name),
-            NameKind::Flag | NameKind::Switch => format!("`--{}`", old.name),
-        });
-        let _ = writeln!(page, "| {} | {why} |", names.collect::<Vec<_>>().join(", "));
+        let mut names = Vec::new();
+        for old in OLD.iter().filter(|old| old.why == why) {
+            names.push(match old.place {
+                NameKind::Variable | NameKind::Key => format!("`{}`", old.name),
+                NameKind::Flag | NameKind::Switch => format!("`--{}`", old.name),
+            });
+        }
+        let _ = writeln!(page, "| {} | {why} |", names.join(", "));
     }
-    page
 }
 
 /// A name as inline code; empty if there is none.

@@ -1,14 +1,16 @@
 //! `vip_peers`: the hosts of a quorum.
 
+use anyhow::{Error, Result, anyhow, bail};
+
 use crate::config::Peer;
 use crate::text::hosts::{PeerSpec, peer_list_error};
 use crate::text::{quote, words};
 
 /// Parses a list of `id:address[:port]`. Fails at the first invalid entry.
-pub(super) fn named_peers(text: &str, default_port: u16) -> Result<Vec<Peer>, String> {
+pub(super) fn named_peers(text: &str, default_port: u16) -> Result<Vec<Peer>> {
     let is_local = false;
     if let Some(message) = peer_list_error(text, is_local) {
-        return Err(message);
+        bail!(message);
     }
 
     let mut found: Vec<Peer> = Vec::new();
@@ -34,6 +36,6 @@ pub(super) fn named_peers(text: &str, default_port: u16) -> Result<Vec<Peer>, St
     Ok(found)
 }
 
-fn invalid(word: &str, expected: &str) -> String {
-    format!("{} is invalid: expected {expected}", quote(word))
+fn invalid(word: &str, expected: &str) -> Error {
+    anyhow!("{} is invalid: expected {expected}", quote(word))
 }

@@ -55,7 +55,7 @@ pub struct Settings {
 
 /// Merges flags, variables and the file by precedence.
 pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Settings {
-    let variables = &without_repeated_names(variables);
+    let variables = &split_lose_leadership(variables);
     let mut settings = Settings { values: Vec::new(), notices: Vec::new(), problems: Vec::new() };
     for setting in table::all() {
         let given = settings
@@ -78,7 +78,7 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
     settings.derive_dhcp_mode();
     settings.derive_from_installation();
 
-    settings.notices.extend(old_names(flags, variables));
+    settings.notices.extend(obsolete_name_warnings(flags, variables));
     settings.notices.extend(mistyped(variables));
     settings.notices.extend(repeated_flags(flags));
     if let Some(file) = file {
@@ -90,7 +90,7 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
 
 /// Go kube-vip's manifests set `vip_loseleadership` twice, the second time to the timeout. The container receives the
 /// last value or both; this splits them into two settings.
-fn without_repeated_names(variables: &Words) -> Words {
+fn split_lose_leadership(variables: &Words) -> Words {
     const SWITCH: &str = "vip_loseleadership";
 
     let timeout = variables.iter().find(|(name, text)| {
@@ -174,18 +174,20 @@ fn canonical(kind: Kind, text: &str) -> Result<String, String> {
 }
 
 /// A warning for each obsolete flag or variable that is set.
-fn old_names(flags: &Words, variables: &Words) -> Vec<String> {
-    OLD.iter()
-        .filter_map(|old| match old.place {
+fn obsolete_name_warnings(flags: &Words, variables: &Words) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for old in OLD {
+        match old.place {
             NameKind::Variable if is_set(variables, old.name) => {
-                Some(format!("{}: {}", old.name, old.why))
+                warnings.push(format!("{}: {}", old.name, old.why));
             }
             NameKind::Flag | NameKind::Switch if is_set(flags, old.name) => {
-                Some(format!("--{}: {}", old.name, old.why))
+                warnings.push(format!("--{}: {}", old.name, old.why));
             }
-            _ => None,
-        })
-        .collect()
+            _ => {}
+        }
+    }
+    warnings
 }
 
 /// A warning for each single-valued flag that is repeated with different values.
@@ -193,6 +195,7 @@ fn repeated_flags(flags: &Words) -> Vec<String> {
     table::all().filter_map(|setting| repeated_flag(setting, flags)).collect()
 }
 
+/// A warning if a flag that takes one value is given different ones.
 fn repeated_flag(setting: &Setting, flags: &Words) -> Option<String> {
     if setting.kind == Kind::List {
         return None;
@@ -273,7 +276,7 @@ impl Settings {
         }
     }
 
-    /// Gives a named installation its own defaults, which count as set where the name is.
+    /// Gives a named installation its own defaults. They get the origin of its name, so they count as set.
     fn derive_from_installation(&mut self) {
         let name = self.value("svc_installation").clone();
         let installation = match Installation::new(&name.text) {

@@ -38,20 +38,16 @@ pub struct OtherFamily {
 impl OtherFamily {
     /// Applies one of the three `mpbgp_` settings.
     pub(super) fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
-        match (key, text.to_ascii_lowercase().as_str()) {
-            (_, "") => {}
-            ("mpbgp_ipv4", _) => self.v4 = Some(parse(text, "an IPv4 address")?),
-            ("mpbgp_ipv6", _) => {
+        if text.is_empty() {
+            return Ok(());
+        }
+
+        match key {
+            "mpbgp_ipv4" => self.v4 = Some(parse(text, "an IPv4 address")?),
+            "mpbgp_ipv6" => {
                 self.v6 = Some(parse(text.trim_matches(['[', ']']), "an IPv6 address")?);
             }
-            (_, "fixed") => self.fixed = true,
-            (_, "auto_sourceip" | "auto_sourceif") => self.fixed = false,
-            _ => {
-                return Err(format!(
-                    "{} is invalid: expected fixed, auto_sourceip or auto_sourceif",
-                    quote(text)
-                ));
-            }
+            _ => self.fixed = is_fixed_next_hop(text)?,
         }
         Ok(())
     }
@@ -63,6 +59,18 @@ impl OtherFamily {
         } else {
             router
         }
+    }
+}
+
+/// Parses `mpbgp_nexthop`.
+fn is_fixed_next_hop(text: &str) -> Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "fixed" => Ok(true),
+        "auto_sourceip" | "auto_sourceif" => Ok(false),
+        _ => Err(format!(
+            "{} is invalid: expected fixed, auto_sourceip or auto_sourceif",
+            quote(text)
+        )),
     }
 }
 
@@ -90,17 +98,21 @@ pub fn routers(text: &str, usual: OtherFamily) -> Result<Vec<Router>, Vec<String
     if problems.is_empty() { Ok(found) } else { Err(problems) }
 }
 
-/// Parses one entry in the format of [`FORM`]. Its options may override `other`, the default next hop selection.
-fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
+/// Parses one entry in the format of [`FORM`]. Its options may override the default `next_hops`.
+fn router(entry: &str, mut next_hops: OtherFamily) -> Result<Router, String> {
     let (address, rest) = split_address(entry)?;
     // Go kube-vip v0.9 and v1.0 put options after a slash, and have no port field.
     let (rest, legacy_options) = match rest.find("/mpbgp_") {
         Some(slash) => (&rest[..slash], &rest[slash + 1..]),
         None => (rest, ""),
     };
+
     let mut fields = rest.splitn(5, ':');
-    // Missing fields are empty.
-    let [asn, password, multihop, port, rest] = [(); 5].map(|()| fields.next().unwrap_or_default());
+    let asn = fields.next().unwrap_or_default();
+    let password = fields.next().unwrap_or_default();
+    let multihop = fields.next().unwrap_or_default();
+    let port = fields.next().unwrap_or_default();
+    let options_and_bfd = fields.next().unwrap_or_default();
 
     let remote_as = remote_as(asn, &address)?;
     let mut router = Router::new(address, remote_as);
@@ -112,20 +124,18 @@ fn router(entry: &str, mut other: OtherFamily) -> Result<Router, String> {
         router.port = parse_in_range(port, 1, 65535).map_err(|why| format!("PORT: {why}"))? as u16;
     }
 
-    let (options, timers) = split_bfd(rest);
-    for option in options
-        .split(';')
-        .chain(legacy_options.split(';'))
-        .filter(|option| !option.trim().is_empty())
-    {
-        set_option(&mut router, &mut other, option)?;
+    let (options, timers) = split_bfd(options_and_bfd);
+    for option in options.split(';').chain(legacy_options.split(';')) {
+        if !option.trim().is_empty() {
+            set_option(&mut router, &mut next_hops, option)?;
+        }
     }
 
     router.bfd = bfd(timers).map_err(|why| format!("BFD: {why}"))?;
     if router.passive && matches!(router.address, RouterAddress::Unnumbered(_)) {
         return Err("passive: not supported for unnumbered peers".to_owned());
     }
-    Ok(other.apply(router))
+    Ok(next_hops.apply(router))
 }
 
 /// Parses the AS field; `None` if an unnumbered peer leaves it empty or 0.
@@ -199,12 +209,16 @@ pub fn system(text: &str) -> Result<u32, String> {
     parse_in_range(text, 1, u32::MAX)
 }
 
-/// Applies one `key=value` option to the router, or to `other` if it selects next hops.
-fn set_option(router: &mut Router, other: &mut OtherFamily, option: &str) -> Result<(), String> {
+/// Applies one `key=value` option to the router, or to `next_hops`.
+fn set_option(
+    router: &mut Router,
+    next_hops: &mut OtherFamily,
+    option: &str,
+) -> Result<(), String> {
     let (written, text) = option.split_once('=').unwrap_or((option, ""));
     let key = written.trim().to_ascii_lowercase();
     if OPTIONS.contains(&key.as_str()) {
-        return set_known_option(router, other, &key, text.trim())
+        return set_known_option(router, next_hops, &key, text.trim())
             .map_err(|why| format!("{key}: {why}"));
     }
 
@@ -217,7 +231,7 @@ fn set_option(router: &mut Router, other: &mut OtherFamily, option: &str) -> Res
 
 fn set_known_option(
     router: &mut Router,
-    other: &mut OtherFamily,
+    next_hops: &mut OtherFamily,
     key: &str,
     text: &str,
 ) -> Result<(), String> {
@@ -231,28 +245,36 @@ fn set_known_option(
         }
         "passive" => router.passive = switch(text)?,
         "ttl" => router.ttl = Some(parse_in_range(text, 1, 255)? as u8),
-        _ => other.set(key, text)?,
+        _ => next_hops.set(key, text)?,
     }
     Ok(())
 }
 
 /// Parses `key`, `!key`, `key=value`, `key==value` or `key!=value`.
 fn parse_label_term(text: &str) -> Result<LabelTerm, String> {
-    let (key, value, negated) = match text.split_once('=') {
-        Some((key, value)) => {
-            (key.trim_end_matches('!'), Some(value.trim_start_matches('=')), key.ends_with('!'))
-        }
-        None => (text.trim_start_matches('!'), None, text.starts_with('!')),
+    let term = match text.split_once('=') {
+        Some((key, value)) => LabelTerm {
+            key: key.trim_end_matches('!').to_owned(),
+            value: Some(value.trim_start_matches('=').to_owned()),
+            negated: key.ends_with('!'),
+        },
+        None => LabelTerm {
+            key: text.trim_start_matches('!').to_owned(),
+            value: None,
+            negated: text.starts_with('!'),
+        },
     };
 
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-    if key.is_empty() || !key.chars().chain(value.unwrap_or_default().chars()).all(is_allowed) {
+    let is_valid_key = !term.key.is_empty() && term.key.chars().all(is_allowed);
+    let is_valid_value = term.value.as_ref().is_none_or(|value| value.chars().all(is_allowed));
+    if !is_valid_key || !is_valid_value {
         return Err(format!(
             "{} is invalid: expected key, !key, key=value or key!=value",
             quote(text)
         ));
     }
-    Ok(LabelTerm { key: key.to_owned(), value: value.map(str::to_owned), negated })
+    Ok(term)
 }
 
 /// Parses `ENABLE;RECEIVE;TRANSMIT;MULTIPLIER`; intervals are in milliseconds.
@@ -323,7 +345,8 @@ mod tests {
 
     #[test]
     fn every_go_kube_vip_peer_format_is_parsed() {
-        let (v4, v6) = (at("10.0.0.1"), at("fd00::1"));
+        let v4 = at("10.0.0.1");
+        let v6 = at("fd00::1");
         let password = Password::new(b"a/b=c;d").unwrap();
         let fixed = Router { next_hop6: "fd00::".parse().ok(), ..v4.clone() };
         let timers =

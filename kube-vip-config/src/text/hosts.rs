@@ -22,15 +22,14 @@ impl<'a> PeerSpec<'a> {
 
 /// `address`, `address:port`, `[address]`, `[address]:port`.
 pub(crate) fn address_and_port(text: &str) -> Option<(&str, Option<&str>)> {
-    let (address, port) = match text.strip_prefix('[') {
-        Some(rest) => match rest.split_once(']')? {
-            (address, "") => (address, None),
-            (address, rest) => (address, Some(rest.strip_prefix(':')?)),
-        },
-        None => match text.split_once(':') {
-            Some((address, port)) => (address, Some(port)),
-            None => (text, None),
-        },
+    let (address, port) = if let Some(bracketed) = text.strip_prefix('[') {
+        let (address, rest) = bracketed.split_once(']')?;
+        let port = if rest.is_empty() { None } else { Some(rest.strip_prefix(':')?) };
+        (address, port)
+    } else if let Some((address, port)) = text.split_once(':') {
+        (address, Some(port))
+    } else {
+        (text, None)
     };
 
     let has_invalid_port = port.is_some_and(|port| port.is_empty() || port.contains(':'));
@@ -39,7 +38,7 @@ pub(crate) fn address_and_port(text: &str) -> Option<(&str, Option<&str>)> {
 
 /// The first syntax error in a peer list. The list for the local host must name a single host.
 pub(crate) fn peer_list_error(text: &str, is_local: bool) -> Option<String> {
-    let mut ports = BTreeMap::new();
+    let mut ports_by_id = BTreeMap::new();
     for word in words::list(text) {
         let Some(PeerSpec { id, port, .. }) = PeerSpec::parse(word) else {
             return Some(format!(
@@ -48,15 +47,17 @@ pub(crate) fn peer_list_error(text: &str, is_local: bool) -> Option<String> {
                 quote(word)
             ));
         };
-        let earlier_port = ports.insert(id, port);
+        let earlier_port = ports_by_id.insert(id, port);
         if earlier_port.is_some_and(|earlier| earlier != port) {
             let shown = quote(id);
             return Some(format!("{shown} has two ports; use one port for all its addresses"));
         }
     }
 
-    (is_local && ports.len() > 1)
-        .then(|| "names several hosts; specify only the local host".to_owned())
+    if is_local && ports_by_id.len() > 1 {
+        return Some("names several hosts; specify only the local host".to_owned());
+    }
+    None
 }
 
 /// Parses `IP:PORT`, or `:PORT` for all addresses.

@@ -43,6 +43,9 @@ pub fn network(text: &str) -> Option<IpNet> {
 /// Parses like Go's `time.ParseDuration` (`300ms`, `1.5s`, `1h30m`, `0`), rounding down to milliseconds.
 pub fn milliseconds(text: &str) -> Option<u64> {
     let mut rest = text.trim();
+    if rest.is_empty() {
+        return None;
+    }
     if rest == "0" {
         return Some(0);
     }
@@ -50,15 +53,17 @@ pub fn milliseconds(text: &str) -> Option<u64> {
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let mut total = 0.0;
     while !rest.is_empty() {
-        let (number, after_number) = rest.split_at(rest.find(|c| !is_numeric(c))?);
-        let (unit, after_unit) =
-            after_number.split_at(after_number.find(is_numeric).unwrap_or(after_number.len()));
-        total += number.parse::<f64>().ok()? * milliseconds_per(unit)?;
-        rest = after_unit;
+        let number_end = rest.find(|c| !is_numeric(c))?;
+        let number: f64 = rest[..number_end].parse().ok()?;
+        rest = &rest[number_end..];
+
+        let unit_end = rest.find(is_numeric).unwrap_or(rest.len());
+        total += number * milliseconds_per(&rest[..unit_end])?;
+        rest = &rest[unit_end..];
     }
 
     // Limit to about a century, well within the millisecond precision of `f64`.
-    (!text.trim().is_empty() && total < 3.2e12).then_some(total as u64)
+    (total < 3.2e12).then_some(total as u64)
 }
 
 fn milliseconds_per(unit: &str) -> Option<f64> {

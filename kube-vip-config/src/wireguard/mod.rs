@@ -8,6 +8,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ipnet::IpNet;
@@ -66,7 +67,7 @@ pub fn parse_secret(bytes: &[u8], reserved: &[(IpNet, String)]) -> Secret {
     let entries = match entries(bytes) {
         Ok(entries) => entries,
         Err(error) => {
-            secret.errors.push(error);
+            secret.errors.push(error.to_string());
             return secret;
         }
     };
@@ -90,7 +91,7 @@ pub fn parse_secret(bytes: &[u8], reserved: &[(IpNet, String)]) -> Secret {
 
 impl Secret {
     /// Parses and validates a tunnel, and adds it with a firewall mark that no other has, if one is left.
-    fn add_tunnel(&mut self, entry: &Entry, reserved: &[(IpNet, String)]) -> Result<(), String> {
+    fn add_tunnel(&mut self, entry: &Entry, reserved: &[(IpNet, String)]) -> Result<()> {
         let (tunnel, mut options) = tunnel(entry)?;
         check(&tunnel, &self.tunnels, reserved)?;
 
@@ -114,24 +115,26 @@ fn unknown_field(tunnel: &Entry) -> Option<String> {
     let is_word =
         key.len() < 32 && key.chars().all(|c| c.is_ascii_alphabetic() || "-_".contains(c));
     let shown = if is_word { format!(" {key}") } else { String::new() };
-    let remedy = nearest(key, &FIELDS)
-        .map_or_else(|| "remove it".to_owned(), |name| format!("did you mean {name}?"));
+    let remedy = match nearest(key, &FIELDS) {
+        Some(name) => format!("did you mean {name}?"),
+        None => "remove it".to_owned(),
+    };
     Some(format!("tunnel {} (line {line}): unknown field{shown} is ignored; {remedy}", tunnel.key))
 }
 
 /// The top-level entries, one for each tunnel. At least one must be a map.
-fn entries(bytes: &[u8]) -> Result<Vec<Entry>, String> {
-    let text = decode(bytes).ok_or("invalid text encoding; use UTF-8")?;
-    let root = yaml::parse(&text).map_err(|error| syntax_error(&text, error.line))?;
+fn entries(bytes: &[u8]) -> Result<Vec<Entry>> {
+    let text = decode(bytes).context("invalid text encoding; use UTF-8")?;
+    let root = yaml::parse(&text).map_err(|error| anyhow!(syntax_error(&text, error.line)))?;
 
     match root.value {
         Value::Map(all) if all.len() > MAX_TUNNELS => {
-            Err(format!("more than {MAX_TUNNELS} tunnels; let Services share addresses"))
+            bail!("more than {MAX_TUNNELS} tunnels; let Services share addresses")
         }
         Value::Map(all) if all.iter().any(|entry| matches!(entry.value.value, Value::Map(_))) => {
             Ok(all)
         }
-        _ => Err("no tunnels; write an interface name like `wg0:`, with its fields below".into()),
+        _ => bail!("no tunnels; write an interface name like `wg0:`, with its fields below"),
     }
 }
 
@@ -156,20 +159,22 @@ fn is_interface_name(name: &str) -> bool {
 }
 
 /// Parses one tunnel's fields, and fails at the first that is missing or invalid.
-fn tunnel(entry: &Entry) -> Result<(Tunnel, TunnelOptions), String> {
+fn tunnel(entry: &Entry) -> Result<(Tunnel, TunnelOptions)> {
     let Value::Map(fields) = &entry.value.value else {
-        return Err("expected its fields, indented below it".to_owned());
+        bail!("expected its fields, indented below it");
     };
 
-    let vip = field(fields, "vip", "a unicast address like 10.0.0.100/24", vip)?;
-    let private_key = field(fields, "privateKey", "the 44 characters from `wg genkey`", key)?;
+    let vip = required(fields, "vip", "a unicast address like 10.0.0.100/24", vip)?;
+    let private_key = required(fields, "privateKey", "the 44 characters from `wg genkey`", key)?;
     let peer_public_key =
-        field(fields, "peerPublicKey", "the 44 characters from `wg pubkey`", key)?;
-    let (hub, hub_port) = field(fields, "peerEndpoint", "HOST:PORT or \"[IPv6]:PORT\"", peer)?;
+        required(fields, "peerPublicKey", "the 44 characters from `wg pubkey`", key)?;
+    let (hub, hub_port) =
+        required(fields, "peerEndpoint", "HOST:PORT or \"[IPv6]:PORT\"", peer_endpoint)?;
     let expected = format!("1 to {MAX_ALLOWED_IPS} client networks of the VIP's IP family");
-    let allowed_ips = field(fields, "allowedIPs", &expected, |value| networks(value, vip.addr()))?;
+    let allowed_ips =
+        required(fields, "allowedIPs", &expected, |value| networks(value, vip.addr()))?;
     let listen_port =
-        field(fields, "listenPort", "a port from 1 to 65535, except 253 to 255", port)?;
+        required(fields, "listenPort", "a port from 1 to 65535, except 253 to 255", port)?;
 
     let tunnel = Tunnel {
         name: entry.key.clone(),
@@ -185,31 +190,35 @@ fn tunnel(entry: &Entry) -> Result<(Tunnel, TunnelOptions), String> {
     Ok((tunnel, options))
 }
 
-fn options(fields: &[Entry], tunnel: &Tunnel) -> Result<TunnelOptions, String> {
+fn options(fields: &[Entry], tunnel: &Tunnel) -> Result<TunnelOptions> {
     let defaults = TunnelOptions::new(tunnel.listen_port);
     // RFC 791 §3.1 and RFC 8200 §5.
     let min_mtu = if tunnel.vip.addr().is_ipv4() { 576 } else { 1280 };
-    let mtu = |value: &Value| number(value).filter(|mtu| (min_mtu..=9000).contains(mtu));
+    let read_mtu = |value: &Value| number(value).filter(|mtu| (min_mtu..=9000).contains(mtu));
+
+    let preshared_key =
+        optional(fields, "presharedKey", "the 44 characters from `wg genpsk`", key)?;
+    let keepalive = optional(fields, "persistentKeepalive", "seconds, like 25", keepalive)?;
+    let mtu = optional(fields, "mtu", &format!("{min_mtu} to 9000"), read_mtu)?;
+    let host_ports = optional(fields, "hostPorts", "true or false", switch)?;
 
     Ok(TunnelOptions {
-        preshared_key: optional(fields, "presharedKey", "the 44 characters from `wg genpsk`", key)?,
-        keepalive: optional(fields, "persistentKeepalive", "seconds, like 25", keepalive)?
-            .unwrap_or(defaults.keepalive),
-        mtu: optional(fields, "mtu", &format!("{min_mtu} to 9000"), mtu)?.unwrap_or(defaults.mtu),
-        host_ports: optional(fields, "hostPorts", "true or false", switch)?
-            .unwrap_or(defaults.host_ports),
+        preshared_key,
+        keepalive: keepalive.unwrap_or(defaults.keepalive),
+        mtu: mtu.unwrap_or(defaults.mtu),
+        host_ports: host_ports.unwrap_or(defaults.host_ports),
         ..defaults
     })
 }
 
-fn field<T>(
+fn required<T>(
     fields: &[Entry],
     name: &str,
     expected: &str,
     read: impl FnOnce(&Value) -> Option<T>,
-) -> Result<T, String> {
+) -> Result<T> {
     optional(fields, name, expected, read)?
-        .ok_or_else(|| format!("missing {name}; expected {expected}"))
+        .ok_or_else(|| anyhow!("missing {name}; expected {expected}"))
 }
 
 /// Reads a field with `read`; `None` if it is absent or empty. `expected` describes a valid value in the error.
@@ -218,13 +227,16 @@ fn optional<T>(
     name: &str,
     expected: &str,
     read: impl FnOnce(&Value) -> Option<T>,
-) -> Result<Option<T>, String> {
-    match fields.iter().find(|field| field.is(name)).map(|field| &field.value.value) {
-        None | Some(Value::Null) => Ok(None),
-        Some(value) if text(value) == Some("") => Ok(None),
-        Some(value) => {
-            read(value).map(Some).ok_or_else(|| format!("invalid {name}; expected {expected}"))
-        }
+) -> Result<Option<T>> {
+    let Some(field) = fields.iter().find(|field| field.is(name)) else { return Ok(None) };
+    let value = &field.value.value;
+    if matches!(value, Value::Null) || text(value) == Some("") {
+        return Ok(None);
+    }
+
+    match read(value) {
+        Some(parsed) => Ok(Some(parsed)),
+        None => bail!("invalid {name}; expected {expected}"),
     }
 }
 
@@ -271,7 +283,8 @@ fn key(value: &Value) -> Option<TunnelKey> {
     (bytes != [0; 32]).then_some(TunnelKey(bytes))
 }
 
-fn peer(value: &Value) -> Option<(String, u16)> {
+/// Parses `HOST:PORT`, where the host is an IP address or a DNS name.
+fn peer_endpoint(value: &Value) -> Option<(String, u16)> {
     let text = text(value)?;
     let (host, port) = match text.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_unspecified() => return None,
@@ -304,21 +317,21 @@ fn port(value: &Value) -> Option<u16> {
 
 /// Refuses a tunnel with equal keys, a network that overlaps `reserved` or its hub, or a VIP, port or session that one
 /// of the `others` has.
-fn check(tunnel: &Tunnel, others: &[Tunnel], reserved: &[(IpNet, String)]) -> Result<(), String> {
+fn check(tunnel: &Tunnel, others: &[Tunnel], reserved: &[(IpNet, String)]) -> Result<()> {
     let Tunnel { vip, listen_port, .. } = tunnel;
-    if tunnel.private_key == tunnel.peer_public_key {
-        return Err("peerPublicKey equals privateKey; use the hub's public key".to_owned());
-    }
+    ensure!(
+        tunnel.private_key != tunnel.peer_public_key,
+        "peerPublicKey equals privateKey; use the hub's public key"
+    );
 
     let hub =
         tunnel.endpoint.map(|endpoint| (IpNet::from(endpoint.ip()), "its peerEndpoint".to_owned()));
-    let mut reserved = reserved.iter().chain(&hub);
-    if let Some((network, what)) =
-        reserved.find(|(network, _)| network.contains(vip) || vip.contains(network))
-    {
-        return Err(format!(
-            "vip {vip} overlaps {network}, {what}; use a longer prefix or another network"
-        ));
+    for (network, description) in reserved.iter().chain(&hub) {
+        let overlaps = network.contains(vip) || vip.contains(network);
+        ensure!(
+            !overlaps,
+            "vip {vip} overlaps {network}, {description}; use a longer prefix or another network"
+        );
     }
 
     for other in others {
@@ -331,7 +344,7 @@ fn check(tunnel: &Tunnel, others: &[Tunnel], reserved: &[(IpNet, String)]) -> Re
         } else {
             continue;
         };
-        return Err(format!("{} already uses {shared}; give each tunnel its own", other.name));
+        bail!("{} already uses {shared}; give each tunnel its own", other.name);
     }
     Ok(())
 }

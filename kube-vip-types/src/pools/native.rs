@@ -27,7 +27,7 @@ pub fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
     let mut draft = Draft {
         pool: NamedPool { auto_assign: true, ..NamedPool::default() },
         common: Advertisement::default(),
-        methods: vec![None],
+        methods: None,
     };
     for (field, value) in &mapping(text)? {
         if let Err(error) = draft.set(field, value) {
@@ -35,21 +35,19 @@ pub fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
         }
     }
 
-    let Draft { mut pool, common, mut methods } = draft;
+    let Draft { mut pool, common, methods } = draft;
     if pool.ranges.is_empty() {
         return Err("addresses: missing: expected e.g. 10.0.0.10-10.0.0.20".into());
     }
     if pool.has_node_addresses() {
-        if common != Advertisement::default() || methods.iter().any(Option::is_some) {
+        let has_method = methods.as_ref().is_some_and(|methods| !methods.is_empty());
+        if common != Advertisement::default() || has_method {
             return Err("nodeAddressPorts excludes the fields for announcing".into());
         }
         return Ok(pool);
     }
 
-    // `announce` was not set.
-    if methods == [None] {
-        methods = implied_methods(&common);
-    }
+    let methods = methods.unwrap_or_else(|| implied_methods(&common));
     pool.advertisements =
         methods.into_iter().map(|method| Advertisement { method, ..common.clone() }).collect();
     Ok(pool)
@@ -60,7 +58,8 @@ struct Draft {
     pool: NamedPool,
     /// What the advertisements of all methods share.
     common: Advertisement,
-    methods: Vec<Option<Method>>,
+    /// The value of `announce`, if that is set.
+    methods: Option<Vec<Option<Method>>>,
 }
 
 impl Draft {
@@ -73,9 +72,9 @@ impl Draft {
             "namespaces" => pool.namespaces = list(value)?.into_iter().collect(),
             "namespaceSelector" => pool.namespace_selector = selector(value)?,
             "serviceSelector" => pool.services = selector(value)?,
-            "announce" => *methods = announce(&list(value)?)?,
+            "announce" => *methods = Some(announce(&list(value)?)?),
             "interfaces" => common.interfaces = list(value)?,
-            "routers" => common.routers = list(value)?.into_iter().map(canonical).collect(),
+            "routers" => common.routers = list(value)?.into_iter().map(canonical_router).collect(),
             "communities" => common.communities = list(value)?.try_into()?,
             "localPref" => common.local_pref = Some(number(value)?),
             "nodes" => common.nodes = selector(value)?,
@@ -191,6 +190,6 @@ fn method(word: &str) -> Result<Method, String> {
     }
 }
 
-fn canonical(router: String) -> String {
+fn canonical_router(router: String) -> String {
     router.parse::<IpAddr>().map_or(router, |address| address.to_string())
 }

@@ -70,7 +70,9 @@ impl Pool {
         let mut merged: Vec<Range> = Vec::new();
         for (first, last) in ranges {
             match merged.last_mut() {
-                Some((_, end)) if first <= *end => *end = last.max(*end),
+                Some((_, previous_last)) if first <= *previous_last => {
+                    *previous_last = last.max(*previous_last);
+                }
                 _ => merged.push((first, last)),
             }
         }

@@ -53,9 +53,12 @@ impl Selector {
         if self == other {
             return self.clone();
         }
-        // An empty selector matches everything, so the concatenation is the other one.
-        if self.is_empty() || other.is_empty() {
-            return Self([&self.0[..], &other.0].concat());
+        // An empty selector matches everything.
+        if self.is_empty() {
+            return other.clone();
+        }
+        if other.is_empty() {
+            return self.clone();
         }
 
         let mut alternatives = Vec::new();

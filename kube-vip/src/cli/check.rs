@@ -125,18 +125,19 @@ fn ensure_no_problems(problems: Vec<String>) -> anyhow::Result<()> {
 /// A notice for each configured interface that this machine lacks.
 ///
 /// A missing interface is no error, because manifests are usually checked on another machine.
-fn missing_interfaces(settings: &Settings) -> impl Iterator<Item = String> {
-    ["vip_interface", "vip_servicesinterface"].into_iter().filter_map(|setting| {
+fn missing_interfaces(settings: &Settings) -> Vec<String> {
+    let mut notices = Vec::new();
+    for setting in ["vip_interface", "vip_servicesinterface"] {
         let name = settings.text(setting);
-        let is_missing =
-            !["", "auto"].contains(&name) && nix::net::if_::if_nametoindex(name).is_err();
-        is_missing.then(|| {
-            format!(
+        let names_interface = !matches!(name, "" | "auto");
+        if names_interface && nix::net::if_::if_nametoindex(name).is_err() {
+            notices.push(format!(
                 "{setting}: this machine has no interface {name}, and the nodes were not checked; \
                  run `kube-vip doctor` with these settings on one"
-            )
-        })
-    })
+            ));
+        }
+    }
+    notices
 }
 
 /// The file's notices, and one for each backend name that does not resolve.

@@ -84,21 +84,24 @@ impl Doctor {
         }
 
         let mut findings = Vec::new();
-        let mut skips_local_checks = false;
-        if self.file.is_none() && self.flags.0.is_empty() {
-            for result in fetch_all_findings(&dir, &self.instance.names(&dir)) {
-                // An agent that is absent or still starting answers at once, which leaves time for the local checks.
-                let is_absent_or_starting =
-                    matches!(result, Err(RequestError::NoAgent { .. } | RequestError::Refused(_)));
-                skips_local_checks |= !is_absent_or_starting;
+        let has_explicit_settings = self.file.is_some() || !self.flags.0.is_empty();
+        let mut runs_local_checks = true;
+        if !has_explicit_settings {
+            let results = fetch_all_findings(&dir, &self.instance.names(&dir));
+            // An agent that is absent or still starting answers at once, which leaves time for the local checks.
+            let no_agent_is_ready = results.iter().all(|result| {
+                matches!(result, Err(RequestError::NoAgent { .. } | RequestError::Refused(_)))
+            });
+            for result in results {
                 findings.extend(result.unwrap_or_else(|error| vec![unavailable(&error)]));
             }
+
             let settings = settings::load(&self.flags);
             let has_manager_settings = settings.is_on("cp_enable") || settings.is_on("svc_enable");
-            skips_local_checks |= !has_manager_settings;
+            runs_local_checks = no_agent_is_ready && has_manager_settings;
         }
 
-        if !skips_local_checks {
+        if runs_local_checks {
             match runtime::run(self.examine_settings()) {
                 Ok(more) => findings.extend(more),
                 Err(error) => findings.push(Code::InvalidConfiguration.condition(

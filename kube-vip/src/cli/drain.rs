@@ -72,12 +72,8 @@ impl Drain {
         let drained = Drained { host, drained: !undo, milliseconds };
         output::print(match output {
             Format::Json => serde_json::to_string_pretty(&drained)? + "\n",
-            Format::Text => match drained {
-                Drained { host, drained: true, milliseconds } => {
-                    format!("drained {host} in {milliseconds} ms\n")
-                }
-                Drained { host, .. } => format!("{host} may own VIPs again\n"),
-            },
+            Format::Text if undo => format!("{} may own VIPs again\n", drained.host),
+            Format::Text => format!("drained {} in {milliseconds} ms\n", drained.host),
         })
     }
 }

@@ -57,14 +57,15 @@ impl Explain {
         let packet = match by_address {
             Some(packet) => packet,
             None => {
-                let is_ipv4 = endpoint(protocol, &client)?.is_ipv4();
-                let destination = service_destination(&status.services, &vip, protocol, is_ipv4)?;
+                let client_ip = endpoint(protocol, &client)?.ip();
+                let destination = service_destination(&status.services, &vip, protocol, client_ip)?;
                 packet(protocol, &client, &destination)?
             }
         };
 
         // An unknown address may be that of a Service which is not served. Its problem is then the answer.
-        if status.vips.iter().all(|vip| vip.address != packet.destination.ip()) {
+        let is_known_vip = status.vips.iter().any(|vip| vip.address == packet.destination.ip());
+        if !is_known_vip {
             let address = packet.destination.ip().to_string();
             for service in status.services.iter().filter(|service| mentions(service, &address)) {
                 ensure_served(service)?;
@@ -87,7 +88,7 @@ fn service_destination(
     services: &[ServiceStatus],
     text: &str,
     protocol: Protocol,
-    v4: bool,
+    client: IpAddr,
 ) -> anyhow::Result<String> {
     let (name, port) = match text.split_once(':') {
         Some((name, port)) => (name, Some(port)),
@@ -102,16 +103,17 @@ fn service_destination(
     })?;
     ensure_served(service)?;
 
-    let address = service.addresses.iter().find(|address| address.is_ipv4() == v4);
+    let address = service.addresses.iter().find(|address| address.is_ipv4() == client.is_ipv4());
     let address =
         address.with_context(|| format!("{name} has no address of the client's IP version"))?;
     if protocol == Protocol::Icmp {
         return Ok(address.to_string());
     }
 
+    // A Service lists its ports as `80/tcp`.
     let suffix = format!("/{protocol:?}").to_lowercase();
-    let port = port.or_else(|| service.ports.iter().find_map(|port| port.strip_suffix(&suffix)));
-    let port = port.and_then(|port| port.parse().ok());
+    let default_port = service.ports.iter().find_map(|port| port.strip_suffix(&suffix));
+    let port = port.or(default_port).and_then(|port| port.parse().ok());
     let port = port
         .with_context(|| format!("invalid port for {text}: it has {}", service.ports.join(", ")))?;
     Ok(SocketAddr::new(*address, port).to_string())
@@ -157,17 +159,15 @@ fn endpoint(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
         return Ok(SocketAddr::new(address, 0));
     }
 
-    match (text.parse::<SocketAddr>(), address) {
-        (Ok(end), _) if end.port() == 0 => bail!("invalid address {text}: port 0 is reserved"),
-        (Ok(end), _) => Ok(end),
-        (_, Ok(address)) => {
-            let example = SocketAddr::new(address, 40000);
-            bail!("missing port in {text}: expected IP:PORT, e.g. {example}")
-        }
-        _ => bail!(
-            "invalid address {text}: expected IP:PORT, e.g. 192.168.0.7:40000 or [fd00::7]:40000"
-        ),
+    if let Ok(endpoint) = text.parse::<SocketAddr>() {
+        ensure!(endpoint.port() != 0, "invalid address {text}: port 0 is reserved");
+        return Ok(endpoint);
     }
+    if let Ok(address) = address {
+        let example = SocketAddr::new(address, 40000);
+        bail!("missing port in {text}: expected IP:PORT, e.g. {example}");
+    }
+    bail!("invalid address {text}: expected IP:PORT, e.g. 192.168.0.7:40000 or [fd00::7]:40000")
 }
 
 pub(super) fn ensure_ebpf(status: &Status) -> anyhow::Result<()> {

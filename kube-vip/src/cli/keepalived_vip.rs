@@ -1,6 +1,6 @@
 //! `kube-vip keepalived-vip`: accepts kube-keepalived-vip's flags.
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use clap::{Arg, ArgAction};
 use kube_vip_kubernetes::services::{Name, boolean};
 use tracing::warn;
@@ -128,9 +128,8 @@ impl KeepalivedVip {
             );
         }
 
-        let mut manager = settings.manager().map_err(|problems| {
-            output::print_all_but_last(problems.iter().map(|problem| anyhow!("{problem}")))
-        })?;
+        let mut manager =
+            settings.manager().map_err(|problems| output::report_problems(&problems))?;
         manager.health_check_port = (self.http_port > 0).then_some(self.http_port);
         if let Some(address) = self.apiserver_host
             && !address.is_empty()

@@ -1,7 +1,5 @@
 //! `kube-vip manager` and its legacy alias `kube-vip service`: run the agent in Kubernetes.
 
-use anyhow::anyhow;
-
 use super::{output, runtime};
 use crate::drivers::dataplane::can_pin;
 use crate::linux::privileges;
@@ -68,9 +66,7 @@ pub(super) fn start(
 
     match settings.manager() {
         Ok(manager) => run(manager, settings.manager_options()),
-        Err(problems) => {
-            Err(output::print_all_but_last(problems.iter().map(|problem| anyhow!("{problem}"))))
-        }
+        Err(problems) => Err(output::report_problems(&problems)),
     }
 }
 

@@ -4,6 +4,7 @@ use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use anyhow::Context;
 
+use crate::settings::Problem;
 use crate::status::Style;
 
 /// Output format of a command.
@@ -71,6 +72,11 @@ pub(super) fn print_all_but_last(errors: impl Iterator<Item = anyhow::Error>) ->
         error(earlier);
     }
     last.unwrap_or_else(|| anyhow::anyhow!("unknown error"))
+}
+
+/// Like [`print_all_but_last`], for invalid settings.
+pub(super) fn report_problems(problems: &[Problem]) -> anyhow::Error {
+    print_all_but_last(problems.iter().map(|problem| anyhow::anyhow!("{problem}")))
 }
 
 /// Colours on a terminal, unless `NO_COLOR` is set.

@@ -47,9 +47,7 @@ pub(super) struct Preflight {
 impl Preflight {
     pub(super) fn run(self) -> Result<()> {
         let (settings, documents) = self.install.resolve()?;
-        let manager = settings.manager().map_err(|problems| {
-            output::print_all_but_last(problems.iter().map(|problem| anyhow!("{problem}")))
-        })?;
+        let manager = settings.manager().map_err(|problems| output::report_problems(&problems))?;
         let proposal = Proposal { manager, options: settings.manager_options(), documents };
 
         let report = runtime::run(async {

@@ -34,36 +34,42 @@ impl SecretCommand {
         let secret = Secret::random().context("failed to get random bytes from the kernel")?;
         match &self.file {
             None => output::print(secret.text() + "\n"),
-            Some(path) => write(path, secret, self.renew),
+            Some(path) if self.renew => renew(path, secret),
+            Some(path) => create(path, secret),
         }
     }
 }
 
-/// Creates the file with `secret`, or with `renew` puts it before the file's only secret.
-fn write(path: &Path, secret: Secret, renew: bool) -> anyhow::Result<()> {
+/// Creates the file with `secret`, and its directory if needed.
+fn create(path: &Path, secret: Secret) -> anyhow::Result<()> {
+    ensure!(
+        !path.exists(),
+        "{} already exists; use --renew to add a new secret before the current one",
+        path.display()
+    );
+
+    let parent = path.parent().unwrap_or(path);
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
+    made.with_context(|| format!("failed to create {}", parent.display()))?;
+    write(path, &Secrets::from(secret))
+}
+
+/// Puts `secret` before the file's only secret.
+fn renew(path: &Path, secret: Secret) -> anyhow::Result<()> {
     let shown = path.display();
-    let text = if renew {
-        let old = read_file(path).with_context(|| format!("failed to read {shown}"))?;
-        let old: Secrets =
-            String::from_utf8_lossy(&old).parse().with_context(|| shown.to_string())?;
-        ensure!(
-            old.iter().count() == 1,
-            "{shown} has two secrets already: remove the old one's line on all hosts first"
-        );
-        old.renewed(secret).text()
-    } else {
-        ensure!(
-            !path.exists(),
-            "{shown} already exists; use --renew to add a new secret before the current one"
-        );
+    let bytes = read_file(path).with_context(|| format!("failed to read {shown}"))?;
+    let old: Secrets =
+        String::from_utf8_lossy(&bytes).parse().with_context(|| shown.to_string())?;
+    ensure!(
+        old.iter().count() == 1,
+        "{shown} has two secrets already: remove the old one's line on all hosts first"
+    );
+    write(path, &old.renewed(secret))
+}
 
-        let parent = path.parent().unwrap_or(path);
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
-        made.with_context(|| format!("failed to create {}", parent.display()))?;
-        Secrets::from(secret).text()
-    };
-
-    secret_file::write(path, &text).with_context(|| format!("failed to write {shown}"))
+fn write(path: &Path, secrets: &Secrets) -> anyhow::Result<()> {
+    secret_file::write(path, &secrets.text())
+        .with_context(|| format!("failed to write {}", path.display()))
 }
 
 #[cfg(test)]

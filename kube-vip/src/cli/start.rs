@@ -80,7 +80,7 @@ impl Start {
 
     /// Runs the agent. `predecessor` is the agent that this one replaces in an upgrade.
     fn run_after(self, predecessor: Option<Link>) -> anyhow::Result<()> {
-        if let Some(flags) = self.manager(|name| std::env::var(name).ok()) {
+        if let Some(flags) = self.legacy_manager_flags(|name| std::env::var(name).ok()) {
             let settings = settings::load(&flags);
             return super::manager::start(&settings, self.log_format, self.log_level.as_deref());
         }
@@ -105,7 +105,10 @@ impl Start {
 
     /// Returns the manager's flags if this is a legacy Kubernetes invocation. Go kube-vip's manifests used `start` up
     /// to 0.7. They have no file, and set Lease election, `cp_enable` or `svc_enable`.
-    fn manager(&self, variable: impl Fn(&str) -> Option<String>) -> Option<settings::Flags> {
+    fn legacy_manager_flags(
+        &self,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Option<settings::Flags> {
         let is_set = |name| variable(name).is_some_and(|text| !text.is_empty());
         let is_on = |name| variable(name).and_then(|text| words::boolean(&text)).unwrap_or(false);
         let has_features = is_set("cp_enable") || is_set("svc_enable");
@@ -196,7 +199,11 @@ mod tests {
                     .find(|(known, _)| *known == name)
                     .map(|(_, text)| (*text).to_owned())
             };
-            assert_eq!(start(line).manager(get).is_some(), manager, "{line} {variables:?}");
+            assert_eq!(
+                start(line).legacy_manager_flags(get).is_some(),
+                manager,
+                "{line} {variables:?}"
+            );
         }
     }
 
@@ -216,7 +223,7 @@ mod tests {
         let get = |name: &str| {
             variables.iter().find(|(known, _)| known == name).map(|(_, text)| text.clone())
         };
-        let flags = start("kube-vip start").manager(get).unwrap();
+        let flags = start("kube-vip start").legacy_manager_flags(get).unwrap();
         let manager = resolve(&flags.0, &variables.into(), None).manager().unwrap();
         assert_eq!(manager.interface.as_deref(), Some("ens192"));
         let plane = manager.control_plane.unwrap();

@@ -76,9 +76,10 @@ impl StatusCommand {
                 let style = Style { wide: matches!(self.output, Format::Wide), ..output::style() };
                 self.render_all(&dir, style)?.join("\n")
             }
-            Format::Json if self.brief => serde_json::to_string(
-                &status::fetch_brief(&dir, &self.instance.name(&dir))?.status,
-            )?,
+            Format::Json if self.brief => {
+                let brief = status::fetch_brief(&dir, &self.instance.name(&dir))?;
+                serde_json::to_string(&brief.status)?
+            }
             Format::Json if self.has_servers(&dir) => {
                 serde_json::to_string_pretty(&self.fetch_with_servers(&dir)?)? + "\n"
             }

@@ -73,13 +73,15 @@ fn send_updates(
     mut last: Sample,
     sender: &mpsc::Sender<screen::Update>,
 ) {
-    let mut update = (last.rates(&last), last.problem.clone());
+    let zero_rates = last.rates(&last);
+    let mut update = (zero_rates, last.problem.clone());
     while sender.send(update).is_ok() {
         sleep(interval);
         update = match sample(instance) {
             Ok(next) => {
-                let earlier = std::mem::replace(&mut last, next);
-                (last.rates(&earlier), last.problem.clone())
+                let rates = next.rates(&last);
+                last = next;
+                (rates, last.problem.clone())
             }
             Err(error) => (Default::default(), Some(error.to_string())),
         };

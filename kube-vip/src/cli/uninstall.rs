@@ -98,9 +98,8 @@ impl Uninstall {
             }
         }
 
-        let failures = match DaemonSet::read(&cluster, namespace, daemonset, &self.overrides())
-            .await?
-        {
+        let agents = DaemonSet::read(&cluster, namespace, daemonset, &self.overrides()).await?;
+        let failures = match agents {
             Some(agents) if self.precedes_helm() => self.prepare_for_helm(&cluster, agents).await?,
             Some(agents) => self.remove(&cluster, agents).await?,
             None => self.resume(&cluster).await?,

@@ -54,23 +54,24 @@ impl Balancer<'_> {
     ///
     /// Backups come last, and add nothing to an earlier entry.
     fn merge_duplicates(&mut self) {
-        let mut positions = BTreeMap::new();
+        let mut positions: BTreeMap<_, usize> = BTreeMap::new();
         for server in std::mem::take(&mut self.servers) {
-            // A new server gets the position after the last, where `get_mut` finds nothing.
-            let position =
-                *positions.entry((server.host.clone(), server.port)).or_insert(self.servers.len());
-
-            match self.servers.get_mut(position) {
-                Some(first) if !server.is_backup => {
-                    first.weight = first.weight.saturating_add(server.weight);
-                    first.max_connections = first
-                        .max_connections
-                        .zip(server.max_connections)
-                        .map(|(one, other)| (one + other).min(MAX_CONNECTION_LIMIT));
-                }
-                Some(_) => {}
-                None => self.servers.push(server),
+            let key = (server.host.clone(), server.port);
+            let Some(&position) = positions.get(&key) else {
+                positions.insert(key, self.servers.len());
+                self.servers.push(server);
+                continue;
+            };
+            if server.is_backup {
+                continue;
             }
+
+            let first = &mut self.servers[position];
+            first.weight = first.weight.saturating_add(server.weight);
+            first.max_connections = match (first.max_connections, server.max_connections) {
+                (Some(one), Some(other)) => Some((one + other).min(MAX_CONNECTION_LIMIT)),
+                _ => None,
+            };
         }
     }
 

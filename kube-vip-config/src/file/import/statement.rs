@@ -158,8 +158,9 @@ impl Statement {
             .words
             .iter()
             .any(|word| matches!(word.trim_start_matches('!'), "rstring" | "rstatus" | "regex"));
-        let own = bytes / BYTES_PER_ENTRY + if has_pattern { ENTRIES_PER_PATTERN } else { 1 };
-        own + self.children.iter().map(Self::size).sum::<usize>()
+        let base_size = if has_pattern { ENTRIES_PER_PATTERN } else { 1 };
+        let children_size: usize = self.children.iter().map(Self::size).sum();
+        base_size + bytes / BYTES_PER_ENTRY + children_size
     }
 
     pub(super) fn find(&self, id: u64) -> Option<&Self> {

@@ -114,7 +114,7 @@ impl<'a> Parser<'a> {
         let file: Rc<str> = path.display().to_string().into();
         for (text, line) in text.lines().zip(1..) {
             let error = |text: &str| anyhow!("{file}, line {line}: {text}");
-            let (words, caveat) = split(text, dialect).map_err(error)?;
+            let Line { words, caveat } = split(text, dialect).map_err(error)?;
             let is_brace =
                 |word: &String| dialect == Dialect::Keepalived && (word == "{" || word == "}");
 
@@ -123,7 +123,7 @@ impl<'a> Parser<'a> {
                 let mut words = part.to_vec();
                 let brace = words.pop_if(|word| is_brace(word));
                 if !words.is_empty() {
-                    let id = self.next_id().map_err(|text| error(&text))?;
+                    let id = self.next_id().map_err(|cause| error(&cause.to_string()))?;
                     let statement = Statement {
                         id,
                         file: Rc::clone(&file),
@@ -146,11 +146,9 @@ impl<'a> Parser<'a> {
     }
 
     /// Counts a statement against the limit, and returns its id.
-    fn next_id(&mut self) -> Result<u64, String> {
+    fn next_id(&mut self) -> Result<u64> {
         self.statements += 1;
-        if self.statements > MAX_STATEMENTS {
-            return Err(format!("more than {MAX_STATEMENTS} directives"));
-        }
+        ensure!(self.statements <= MAX_STATEMENTS, "more than {MAX_STATEMENTS} directives");
         Ok(self.statements)
     }
 
@@ -231,16 +229,18 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// Splits a line into words and a [caveat](Statement::caveat). In both dialects a comment may begin inside a word.
-fn split(
-    line: &str,
-    dialect: Dialect,
-) -> Result<(Vec<String>, Option<&'static str>), &'static str> {
+struct Line {
+    words: Vec<String>,
+    /// See [`Statement::caveat`].
+    caveat: Option<&'static str>,
+}
+
+/// Splits a line into words. In both dialects a comment may begin inside a word.
+fn split(line: &str, dialect: Dialect) -> Result<Line, &'static str> {
     let is_haproxy = dialect == Dialect::HaProxy;
     let mut words = Vec::new();
     let mut word: Option<String> = None;
-    // The quote character that is open, if any.
-    let mut quote = None;
+    let mut open_quote = None;
     let mut caveat = None;
     let mut characters = line.chars().peekable();
 
@@ -248,7 +248,7 @@ fn split(
         let next = characters.peek().copied();
         match character {
             char::REPLACEMENT_CHARACTER => return Err("invalid character; save the file as UTF-8"),
-            '\\' if is_haproxy && quote != Some('\'') => {
+            '\\' if is_haproxy && open_quote != Some('\'') => {
                 let escaped = unescape(&mut characters).ok_or("invalid escape sequence")?;
                 if !escaped.is_ascii() {
                     caveat.get_or_insert("a byte above 0x7f needs `sendHex`");
@@ -256,26 +256,22 @@ fn split(
                 word.get_or_insert_default().push(escaped);
             }
             '$' if is_haproxy
-                && quote == Some('"')
-                && next.is_some_and(|next| next == '{' || next.is_alphabetic()) =>
+                && open_quote == Some('"')
+                && next.is_some_and(starts_variable_name) =>
             {
                 caveat = Some(
                     "an environment variable was copied as text; write its value into the result",
                 );
                 word.get_or_insert_default().push(character);
             }
-            '\\' if !is_haproxy && quote.is_some() && next == quote => {
+            '\\' if !is_haproxy && open_quote.is_some() && next == open_quote => {
                 word.get_or_insert_default().extend(characters.next());
             }
-            _ if quote == Some(character) => quote = None,
-            _ if quote.is_some() => word.get_or_insert_default().push(character),
-            '"' => quote = Some(character),
-            // keepalived honours single quotes only in commands.
-            '\'' if is_haproxy
-                || (word.is_none()
-                    && words.first().is_some_and(|keyword| keyword != "auth_pass")) =>
-            {
-                quote = Some(character);
+            _ if open_quote == Some(character) => open_quote = None,
+            _ if open_quote.is_some() => word.get_or_insert_default().push(character),
+            '"' => open_quote = Some(character),
+            '\'' if is_haproxy || (word.is_none() && may_be_command(&words)) => {
+                open_quote = Some(character);
             }
             '#' => break,
             '!' if !is_haproxy => break,
@@ -290,7 +286,16 @@ fn split(
     }
 
     words.extend(word);
-    if quote.is_some() { Err("missing closing quote") } else { Ok((words, caveat)) }
+    if open_quote.is_some() { Err("missing closing quote") } else { Ok(Line { words, caveat }) }
+}
+
+fn starts_variable_name(character: char) -> bool {
+    character == '{' || character.is_alphabetic()
+}
+
+/// Whether the word after `earlier_words` may be a command. keepalived honours single quotes only there.
+fn may_be_command(earlier_words: &[String]) -> bool {
+    earlier_words.first().is_some_and(|keyword| keyword != "auth_pass")
 }
 
 /// Reads what follows a backslash. Before other characters it stays (HAProxy's configuration manual, §2.2).

@@ -38,9 +38,9 @@ fn tracker(group: &Section<'_>, node: &Node, path: String) -> Option<Tracker> {
     keys.extend(["name", "weight"]);
 
     let section = Section::new(node, path, &keys, group.diagnostics)?;
-    let (name, target) = read_target(&section)?;
+    let (default_name, target) = read_target(&section)?;
     Some(Tracker {
-        name: section.name("name").unwrap_or(name),
+        name: section.name("name").unwrap_or(default_name),
         target,
         weight: weight(&section).unwrap_or(0),
     })

@@ -29,7 +29,8 @@ impl Reader<'_> {
         let name = self.non_empty("cp_preferred_node").map(|name| name.trim().to_lowercase());
         let failback = self.non_zero_seconds("cp_failback_seconds");
 
-        if name.is_some() && (plane.agreement != ElectionBackend::Lease || !plane.elected) {
+        let elects_by_lease = plane.agreement == ElectionBackend::Lease && plane.elected;
+        if name.is_some() && !elects_by_lease {
             self.refuse(
                 "cp_preferred_node",
                 "needs an election by Lease; with VRRP, set vrrp_priority",
@@ -65,8 +66,8 @@ impl Reader<'_> {
     fn raft(&mut self) -> Raft {
         let settings = self.settings;
         let port = settings.number("vip_peerport");
-        let peers = named_peers(settings.text("vip_peers"), port).unwrap_or_else(|message| {
-            self.refuse("vip_peers", message);
+        let peers = named_peers(settings.text("vip_peers"), port).unwrap_or_else(|error| {
+            self.refuse("vip_peers", error.to_string());
             Vec::new()
         });
 

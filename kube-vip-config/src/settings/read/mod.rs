@@ -74,14 +74,16 @@ impl Reader<'_> {
         let settings = self.settings;
         let mode = self.mode();
         let control_plane = settings.is_on("cp_enable").then(|| self.control_plane(mode));
+
         // With both ARP and BGP, the control plane uses ARP and the Services use BGP.
         let has_bgp = settings.is_on("bgp_enable") && matches!(mode, Mode::Arp | Mode::Bgp);
-        // Services need Kubernetes Leases, so other elections disable them.
-        let by_lease =
-            control_plane.as_ref().is_none_or(|plane| plane.agreement == ElectionBackend::Lease);
         let services_mode = if has_bgp { Mode::Bgp } else { mode };
+
+        // Services need Kubernetes Leases, so other elections disable them.
+        let uses_leases =
+            control_plane.as_ref().is_none_or(|plane| plane.agreement == ElectionBackend::Lease);
         let services =
-            (settings.is_on("svc_enable") && by_lease).then(|| self.services(services_mode));
+            (settings.is_on("svc_enable") && uses_leases).then(|| self.services(services_mode));
 
         self.validate_features(mode, control_plane.as_ref(), services.as_ref());
         self.validate_lease_timers();

@@ -24,7 +24,7 @@ impl Reader<'_> {
         let other_family = self.other_family();
         let listed = routers(self.settings.text("bgp_peers"), other_family);
         // An invalid list has its own errors, and must not be reported as missing too.
-        let is_listed = listed.as_ref().map_or(true, |all| !all.is_empty());
+        let is_list_empty = listed.as_ref().is_ok_and(Vec::is_empty);
         let mut routers = listed.unwrap_or_else(|problems| {
             for problem in problems {
                 self.refuse("bgp_peers", problem);
@@ -41,8 +41,8 @@ impl Reader<'_> {
 
         let annotations = self.non_empty("annotation");
         let secret = self.non_empty("bgp_secretname");
-        let is_named = is_listed || self.non_empty("bgp_peeraddress").is_some();
-        if !is_named && annotations.is_none() && secret.is_none() {
+        let names_no_router = is_list_empty && self.non_empty("bgp_peeraddress").is_none();
+        if names_no_router && annotations.is_none() && secret.is_none() {
             let message =
                 "missing; add a BGP peer, e.g. 10.0.0.1:65000, or set bgp_secretname or annotation";
             self.refuse("bgp_peers", message);

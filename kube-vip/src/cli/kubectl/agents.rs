@@ -235,11 +235,15 @@ fn wait_with_timeout(child: Child) -> Result<Output> {
 /// Chooses [`MAX_AGENTS`] agents. Up to half are unready. The rest are spread over the list, whose order often follows
 /// racks or node pools.
 fn sample(agents: Vec<Agent>) -> Vec<Agent> {
-    let (mut others, mut chosen): (Vec<_>, Vec<_>) =
-        agents.into_iter().partition(|agent| agent.is_ready);
-    // `chosen` starts with all unready agents, and returns those beyond its half.
-    let unready_count = chosen.len().min(MAX_AGENTS / 2);
-    others.extend(chosen.drain(unready_count..));
+    let mut chosen = Vec::new();
+    let mut others = Vec::new();
+    for agent in agents {
+        if !agent.is_ready && chosen.len() < MAX_AGENTS / 2 {
+            chosen.push(agent);
+        } else {
+            others.push(agent);
+        }
+    }
     others.sort_by(|a, b| a.label.cmp(&b.label));
 
     let room = MAX_AGENTS - chosen.len();

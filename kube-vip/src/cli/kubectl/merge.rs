@@ -15,8 +15,8 @@ const MAX_NAMES: usize = 5;
 type Statuses = BTreeMap<String, Status>;
 
 /// For each VIP, the owners that agents name, each with the hosts that name it.
-fn views(statuses: &Statuses) -> BTreeMap<IpAddr, BTreeMap<&str, Vec<&str>>> {
-    let mut views: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+fn owner_claims(statuses: &Statuses) -> BTreeMap<IpAddr, BTreeMap<&str, Vec<&str>>> {
+    let mut claims: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
     for status in statuses.values() {
         for vip in &status.vips {
             let owner = match &vip.route {
@@ -24,16 +24,16 @@ fn views(statuses: &Statuses) -> BTreeMap<IpAddr, BTreeMap<&str, Vec<&str>>> {
                 _ if vip.owned => &status.host,
                 _ => vip.owner.as_deref().unwrap_or("no owner"),
             };
-            let owners = views.entry(vip.address).or_default();
+            let owners = claims.entry(vip.address).or_default();
             owners.entry(owner).or_default().push(status.host.as_str());
         }
     }
-    views
+    claims
 }
 
 pub(super) fn disagreements(statuses: &Statuses) -> Vec<Condition> {
     let mut found = Vec::new();
-    for (vip, owners) in views(statuses).into_iter().filter(|(_, owners)| owners.len() > 1) {
+    for (vip, owners) in owner_claims(statuses).into_iter().filter(|(_, owners)| owners.len() > 1) {
         let claims: Vec<_> = owners
             .iter()
             .map(|(owner, hosts)| format!("{owner} according to {}", abridge(hosts, MAX_NAMES)))
@@ -118,7 +118,7 @@ fn vip_table(statuses: &Statuses) -> Table {
 
     let datapaths = datapaths(statuses);
     let mut vips = Table::new(&["VIP", "OWNER", "SERVICE", "DATAPATH"]);
-    for (vip, owners) in views(statuses) {
+    for (vip, owners) in owner_claims(statuses) {
         let owners = Vec::from_iter(owners.into_keys()).join(" or ");
         let service = match services.get(&vip) {
             Some(service) => format!("{}/{}", service.namespace, service.name),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 
 use super::output;
 use crate::manifest::{self, DEFAULT_IMAGE, Feature, Options, Rbac, to_yaml};
@@ -223,9 +223,7 @@ impl Install {
 
         let mut flags = self.flags_with_defaults(&given);
         let settings = load(&flags);
-        settings.manager().map_err(|all| {
-            output::print_all_but_last(all.iter().map(|problem| anyhow!("{problem}")))
-        })?;
+        settings.manager().map_err(|problems| output::report_problems(&problems))?;
         warn_of_input(&settings);
 
         let options = Options { in_cluster: true, ..self.common.options() };
@@ -357,7 +355,7 @@ fn valid(settings: Settings) -> anyhow::Result<Settings> {
     if settings.problems.is_empty() {
         return Ok(settings);
     }
-    Err(output::print_all_but_last(settings.problems.iter().map(|problem| anyhow!("{problem}"))))
+    Err(output::report_problems(&settings.problems))
 }
 
 /// Names what was given but is left out of the manifest, or should be.

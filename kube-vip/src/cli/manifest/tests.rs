@@ -220,7 +220,8 @@ fn rights(flags: &str) -> Vec<String> {
         let rule = |rule: &Value| {
             let names = words(&rule["resourceNames"]);
             let names = if names.is_empty() { names } else { format!("={names}") };
-            let (what, verbs) = (words(&rule["resources"]), words(&rule["verbs"]));
+            let what = words(&rule["resources"]);
+            let verbs = words(&rule["verbs"]);
             format!("{}{what}{names} {verbs}", place.as_deref().unwrap_or_default())
         };
         role["rules"].as_array().unwrap().iter().map(rule).collect()

@@ -107,8 +107,14 @@ impl ServerSettings {
 
         let closes_failed = lines.iter().any(|line| line.has("on-marked-down"));
         let closes_backups = lines.iter().any(|line| line.has("on-marked-up"));
-        let slow_start =
-            lines.iter().find_map(|line| line.time("slowstart").transpose()).transpose()?;
+
+        let mut slow_start = None;
+        for line in lines {
+            slow_start = line.time("slowstart")?;
+            if slow_start.is_some() {
+                break;
+            }
+        }
         Ok(Self { proxy_protocol, closes_failed, closes_backups, slow_start })
     }
 
@@ -236,8 +242,8 @@ impl Choice {
 
         let candidates =
             servers.iter().filter(|server| !server.is_backup || choice.uses_all_backups);
-        let has_several_candidates = candidates.count() > 1
-            || lines.iter().any(|options| options.line.is("server-template"));
+        let has_template = lines.iter().any(|options| options.line.is("server-template"));
+        let has_several_candidates = candidates.count() > 1 || has_template;
         if let Some(balance) = backend.get("balance") {
             balance.take_all();
             if has_several_candidates {

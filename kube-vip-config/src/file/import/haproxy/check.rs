@@ -20,7 +20,7 @@ const MIN_TIMEOUT_MS: u128 = 100;
 /// Builds a server's `healthCheck` from its own options and the backend's check rules.
 pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u16) -> Result<Map> {
     let option = backend.get(CHECKS).inspect(|option| option.take_all());
-    let rules = rules(backend, option);
+    let rules = import_rules(backend, option);
     let connection = Connection::read(server, &rules)?;
     let check = protocol_keys(server.line, option, &rules, &connection)?;
 
@@ -102,7 +102,7 @@ fn protocol_keys(
 }
 
 /// The `http-check` or `tcp-check` lines of an option. A section's own replace those of `defaults`.
-fn rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a Statement> {
+fn import_rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a Statement> {
     let (keyword, option) = match option {
         Some(option) if option.is("option httpchk") => ("http-check", option),
         Some(option) if option.is("option tcp-check") => ("tcp-check", option),
@@ -115,7 +115,8 @@ fn rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a Stateme
         .collect();
     // Ids follow the order of the file, and `defaults` comes before the section.
     let is_own = |line: &Statement| line.id > backend.section.id;
-    if is_own(option) || rules.iter().any(|rule| is_own(rule)) {
+    let overrides_defaults = is_own(option) || rules.iter().any(|rule| is_own(rule));
+    if overrides_defaults {
         rules.retain(|rule| is_own(rule));
     }
 
@@ -154,8 +155,10 @@ impl Connection {
             proxy_protocol,
         };
 
-        for (index, rule) in rules.iter().enumerate().filter(|(_, rule)| rule.peek(1) == "connect")
-        {
+        for (index, rule) in rules.iter().enumerate() {
+            if rule.peek(1) != "connect" {
+                continue;
+            }
             if index > 0 || rule.option(2, "addr").is_some() {
                 return Err(out_of_scope(rule, "a check with further connections"));
             }
@@ -216,9 +219,7 @@ fn http(
     for rule in rules {
         match rule.peek(1) {
             "connect" => {}
-            "send" if !rule.words.iter().any(|word| word == "body" || word.contains("%[")) => {
-                request.apply_send_rule(rule)?;
-            }
+            "send" if !has_body_or_expression(rule) => request.apply_send_rule(rule)?,
             "disable-on-404" => rule.differs("a server that answers 404 counts as down"),
             _ => {
                 let expectation = Expectation::read(rule)?;
@@ -238,6 +239,10 @@ fn http(
     let ranges = if has_expectation { status_ranges(&statuses) } else { Vec::new() };
 
     Ok(add_request_keys(check, option, request, server_name, ranges))
+}
+
+fn has_body_or_expression(rule: &Statement) -> bool {
+    rule.words.iter().any(|word| word == "body" || word.contains("%["))
 }
 
 /// Adds the keys of an HTTP check's request, and the `ranges` of healthy statuses.

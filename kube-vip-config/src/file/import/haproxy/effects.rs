@@ -110,8 +110,9 @@ pub(in crate::file::import) fn effect(statement: &Statement) -> Effect {
         return Some((Different, text));
     }
 
-    let is_known = [HARMLESS, OF_HTTP, CHECKS].iter().any(|keywords| statement.is(keywords));
-    (is_known || difference(&NOTICEABLE_IN_HTTP, statement).is_some()).then_some((NoEffect, ""))
+    let is_known = [HARMLESS, OF_HTTP, CHECKS].iter().any(|keywords| statement.is(keywords))
+        || difference(&NOTICEABLE_IN_HTTP, statement).is_some();
+    is_known.then_some((NoEffect, ""))
 }
 
 pub(super) fn difference_in_kernel(statement: &Statement) -> Option<&'static str> {

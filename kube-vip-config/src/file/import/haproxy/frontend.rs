@@ -93,7 +93,8 @@ pub(super) fn convert<'a>(
 
         let balancer = listener(section, name, *range, binding, draft);
         let balancer = backend::complete(balancer, sections, *range, ports.len() > 1, draft)?;
-        if !balancer.is_proxied() || balancer.listen.is_empty() {
+        let listens_on_host = balancer.is_proxied() && !balancer.listen.is_empty();
+        if !listens_on_host {
             known.without_listener.extend(range.first..=range.last);
         }
 
@@ -170,11 +171,19 @@ fn listener<'a>(
     binding: &Binding,
     draft: &mut Draft<'a>,
 ) -> Balancer<'a> {
-    // Each address is either a VIP or one to listen on.
-    // HAProxy never held an address, so another program may: a new VIP is adopted only with `--vip`.
-    let (vips, listen) = binding.addresses.iter().partition(|address| {
-        draft.vips.contains(address) || (draft.has_flag("vip") && draft.adopts(section, **address))
-    });
+    let mut vips = Vec::new();
+    let mut listen = Vec::new();
+    for &address in &binding.addresses {
+        // HAProxy never held an address, so another program may: a new VIP is adopted only with `--vip`.
+        let is_vip = draft.vips.contains(&address)
+            || (draft.has_flag("vip") && draft.adopts(section, address));
+        if is_vip {
+            vips.push(address);
+        } else {
+            listen.push(address);
+        }
+    }
+
     let is_ipv6_only =
         binding.has_v6only && !binding.addresses.contains(&Ipv4Addr::UNSPECIFIED.into());
 

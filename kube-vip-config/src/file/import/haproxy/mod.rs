@@ -69,9 +69,9 @@ impl<'a> Proxy<'a> {
             defaults.map(|defaults| defaults.statements.clone()).unwrap_or_default();
         for statement in &section.children {
             if statement.is("no option") {
-                statements.retain(|earlier| {
-                    !earlier.is("option") || earlier.peek(1) != statement.peek(2)
-                });
+                let cancelled = statement.peek(2);
+                statements
+                    .retain(|earlier| !(earlier.is("option") && earlier.peek(1) == cancelled));
             }
             statements.push(statement);
         }
@@ -100,15 +100,18 @@ pub(super) fn convert<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Resul
     }
 
     let before = draft.clone();
-    replace(file, draft).or_else(|error| {
-        *draft = before;
-        let OutOfScope(reason) = error.downcast::<OutOfScope>()?;
-        Ok(Fate::Kept(reason))
-    })
+    match convert_frontends(file, draft) {
+        Ok(fate) => Ok(fate),
+        Err(error) => {
+            *draft = before;
+            let OutOfScope(reason) = error.downcast::<OutOfScope>()?;
+            Ok(Fate::Kept(reason))
+        }
+    }
 }
 
 /// Resolves each section's `defaults`, and converts the enabled frontends with their backends.
-fn replace<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
+fn convert_frontends<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
     let mut defaults = Vec::new();
     let mut frontends = Vec::new();
     let mut backends = BTreeMap::new();

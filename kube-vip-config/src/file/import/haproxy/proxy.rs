@@ -46,12 +46,17 @@ impl<'a> Sections<'a, '_> {
         let stays_on_failed_server = is_sticky && !redispatches;
 
         let timeouts = self.timeouts()?;
+        let has_access_log = self.has_access_log();
+        if has_access_log {
+            self.report_log_format();
+        }
+
         let map = map
             .text("mode", self.is_http().then_some("http"))
             .nested("timeouts", (!timeouts.is_empty()).then_some(timeouts))
             .number("retries", Some(retries.unwrap_or(RETRIES).min(MAX_RETRIES)))
             .flag("redispatch", stays_on_failed_server.then_some(false))
-            .text("accessLog", self.logs().then_some("text"));
+            .text("accessLog", has_access_log.then_some("text"));
         self.add_forwarded_for(map)
     }
 
@@ -96,8 +101,8 @@ impl<'a> Sections<'a, '_> {
         Ok(map)
     }
 
-    /// Whether the frontend logs its connections. If so, it also reports that the format differs.
-    fn logs(self) -> bool {
+    /// Whether the frontend logs its connections.
+    fn has_access_log(self) -> bool {
         let mut logs = false;
         for line in self.frontend.matching("log|no log") {
             if !line.is("log") {
@@ -108,13 +113,15 @@ impl<'a> Sections<'a, '_> {
                 logs = true;
             }
         }
+        logs
+    }
 
-        let format =
-            self.frontend.matching("log|log-format|option tcplog|option httplog").next_back();
-        if logs && let Some(line) = format {
+    /// Reports, at the frontend's last line about logging, that the format differs.
+    fn report_log_format(self) {
+        let mut lines = self.frontend.matching("log|log-format|option tcplog|option httplog");
+        if let Some(line) = lines.next_back() {
             line.differs(effects::LOG_FORMAT);
         }
-        logs
     }
 
     /// Converts `option forwardfor`, with the exceptions of both sections.

@@ -84,10 +84,11 @@ impl<'a> Options<'a> {
             } else if is_listed(FLAGS, name) {
                 self.values.insert(line.word(index)?, (line, index));
             } else if is_listed(WITH_VALUE, name) {
-                // The value is no option itself, so the loop skips it. `word` fails if it is missing.
-                let value_index = indices.next().unwrap_or(index + 1);
+                // The value must exist, and the loop skips it because it is no option itself.
+                let value_index = index + 1;
                 line.word(value_index)?;
-                self.values.insert(line.word(index)?, (line, index + 1));
+                indices.next();
+                self.values.insert(line.word(index)?, (line, value_index));
             }
         }
         Ok(())

@@ -97,9 +97,9 @@ impl<'a> Script<'a> {
 
         // A script without a port's number may use its name.
         let is_port_unknown = self.numbers().all(|number| number < FIRST_PORT);
-        lists_sockets
-            && (is_port_unknown
-                || self.numbers().any(|number| ports.without_listener.contains(&number)))
+        let names_affected_port =
+            self.numbers().any(|number| ports.without_listener.contains(&number));
+        lists_sockets && (is_port_unknown || names_affected_port)
     }
 
     fn numbers(&self) -> impl Iterator<Item = u16> {

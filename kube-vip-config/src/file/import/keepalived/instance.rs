@@ -91,20 +91,21 @@ pub(super) fn convert(
     let multicast_group = instance.value("mcast_dst_ip")?.or(globals.multicast_group(is_ipv4));
     record_hosts(source, &peers, draft);
 
-    let (preempt, delay) = preemption(instance, is_strict)?;
+    let preemption = preemption(instance, is_strict)?;
     let is_primary = adopt_interface(&interface, draft) == interface;
     let omits_pseudo_header =
         switch(instance, "v3_checksum_as_v2").unwrap_or(globals.omits_pseudo_header);
+    let sends_password = is_version_2 && !is_strict;
 
     let group = Map::of(instance)
         .text("name", Some(instance.word(1)?))
         .number("id", instance.value::<u8>("virtual_router_id")?)
         .number("version", version)
         .duration("interval", interval)
-        .text("password", password(instance, is_version_2 && !is_strict)?)
+        .text("password", password(instance, sends_password)?)
         .flag("pseudoHeader", omits_pseudo_header.then_some(false))
-        .flag("preempt", preempt)
-        .duration("preemptDelay", delay)
+        .flag("preempt", preemption.is_enabled)
+        .duration("preemptDelay", preemption.delay)
         .text("interface", (!is_primary).then_some(&interface))
         .flag("trackInterface", instance.child("dont_track_primary").map(|_| false))
         .nested("vipInterfaces", vip_interfaces(instance, &devices))
@@ -160,18 +161,24 @@ fn interval(instance: &Statement, is_version_2: bool) -> Result<Option<Duration>
     Ok(Some(Duration::from_secs(whole_seconds.max(1))))
 }
 
-/// Whether the instance preempts, and after which delay.
-fn preemption(instance: &Statement, is_strict: bool) -> Result<(Option<bool>, Option<Duration>)> {
+/// A group's `preempt` and `preemptDelay`; `None` keeps the default.
+#[derive(Default)]
+struct Preemption {
+    is_enabled: Option<bool>,
+    delay: Option<Duration>,
+}
+
+fn preemption(instance: &Statement, is_strict: bool) -> Result<Preemption> {
     let starts_as_master =
         instance.value::<String>("state")?.is_some_and(|state| state == "MASTER");
-    let preempt = instance.child("nopreempt|preempt").map(|line| line.is("preempt"));
+    let is_enabled = instance.child("nopreempt|preempt").map(|line| line.is("preempt"));
     let delay = seconds(instance, "preempt_delay")?;
 
     // keepalived ignores both preemption settings with `state MASTER`.
     if starts_as_master {
-        return Ok((None, None));
+        return Ok(Preemption::default());
     }
-    Ok((preempt, if is_strict { None } else { delay }))
+    Ok(Preemption { is_enabled, delay: if is_strict { None } else { delay } })
 }
 
 /// Reads lines such as `10.0.0.1/24 dev eth0`. `devices` collects the addresses that are not on `interface`.

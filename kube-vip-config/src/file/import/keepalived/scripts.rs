@@ -87,7 +87,9 @@ pub(super) fn add_to(
 
     // The weights of omitted checks raise the priority, but never to that of the address owner.
     let configured = i32::from(instance.value::<u8>("priority")?.unwrap_or(DEFAULT_PRIORITY));
-    let priority = (configured + trackers.bonus).min(configured.max(MAX_BACKUP_PRIORITY));
+    let max_priority = configured.max(MAX_BACKUP_PRIORITY);
+    let priority = (configured + trackers.bonus).min(max_priority);
+
     let group = group
         .number("priority", Some(priority))
         .text("syncGroup", sync_group.as_ref().map(|sync_group| sync_group.block.peek(1)))
@@ -125,6 +127,12 @@ fn add_notify_keys(
         group = group.texts(key, lines);
     }
     Ok(group.text("notifyTimeout", has_notify.then_some("none")))
+}
+
+/// How many checks of a process must fail to last for `delay` after the first.
+fn fall_for_delay(delay: Duration) -> u8 {
+    let further_checks = (delay.as_millis() / PROCESS_PERIOD_MS).min(MAX_FALL - 1);
+    further_checks as u8 + 1
 }
 
 /// The command line of a block's notify script; `None` if it has none, or if the script only controls HAProxy.
@@ -280,9 +288,7 @@ impl Trackers<'_> {
         switch(definition, "full_command");
         definition.child("param_match initial|param_match exact");
 
-        // The delay becomes a number of further failed looks, after the first.
-        let fall = seconds(definition, "delay|terminate_delay")?
-            .map(|delay| (delay.as_millis() / PROCESS_PERIOD_MS).min(MAX_FALL - 1) as u8 + 1);
+        let fall = seconds(definition, "delay|terminate_delay")?.map(fall_for_delay);
 
         let map = Map::of(statement).text("process", Some(statement.words[1..].join(" ")));
         Ok(Some(map.number("count", definition.value::<u32>("quorum")?).number("fall", fall)))

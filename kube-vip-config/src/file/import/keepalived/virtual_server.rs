@@ -75,9 +75,11 @@ impl Settings {
             block.value::<String>("protocol")?.map_or("tcp".to_owned(), |name| name.to_lowercase());
         let affinity = persistence_timeout(block)?;
         let scheduler = block.value("lb_algo|lvs_sched")?.unwrap_or("wlc".to_owned());
+
         // Source and Maglev hashing keep a client on one server, unless they hash its port too.
-        let hashes_clients =
-            block.child("sh-port|mh-port").is_none() && ["sh", "mh"].contains(&&*scheduler);
+        let hashes_port = block.child("sh-port|mh-port").is_some();
+        let hashes_clients = !hashes_port && matches!(scheduler.as_str(), "sh" | "mh");
+
         // Direct routing and tunnels cannot change the port.
         let keeps_port =
             block.value::<String>("lb_kind|lvs_method")?.is_some_and(|method| method != "NAT");
@@ -133,9 +135,10 @@ fn apply_scheduler(block: &Statement, scheduler: &str, servers: &mut [Server<'_>
         _ => {}
     }
 
-    // keepalived replaces an unknown name with wlc.
-    !["rr", "wrr", "sh", "mh"].contains(&scheduler)
-        && servers.iter().filter(|server| !server.is_backup).count() > 1
+    // keepalived replaces an unknown name with wlc, which counts connections.
+    let counts_connections = !["rr", "wrr", "sh", "mh"].contains(&scheduler);
+    let has_choice = servers.iter().filter(|server| !server.is_backup).count() > 1;
+    counts_connections && has_choice
 }
 
 /// The VIPs of a `virtual_server` or of its group, by port.
@@ -221,22 +224,23 @@ fn server<'a>(
 /// Expands `10.0.0.3-10` and `fd00::3-a`.
 fn range(text: &str) -> Option<Vec<IpAddr>> {
     let Some((first, last)) = text.split_once('-') else { return Some(vec![text.parse().ok()?]) };
-    let (prefix, first) = first.split_at(first.rfind(['.', ':'])? + 1);
-    let radix = if prefix.ends_with('.') { 10 } else { 16 };
-    let numbers =
-        u16::from_str_radix(first, radix).ok()?..=u16::from_str_radix(last, radix).ok()?;
+    let last_separator = first.rfind(['.', ':'])?;
+    let (prefix, first) = first.split_at(last_separator + 1);
+
+    let is_decimal = prefix.ends_with('.');
+    let radix = if is_decimal { 10 } else { 16 };
+    let first = u16::from_str_radix(first, radix).ok()?;
+    let last = u16::from_str_radix(last, radix).ok()?;
+    let numbers = first..=last;
     if !(1..=256).contains(&numbers.len()) {
         return None;
     }
 
-    numbers
-        .map(|number| {
-            let address = if radix == 10 {
-                format!("{prefix}{number}")
-            } else {
-                format!("{prefix}{number:x}")
-            };
-            address.parse().ok()
-        })
-        .collect()
+    let mut addresses = Vec::new();
+    for number in numbers {
+        let address =
+            if is_decimal { format!("{prefix}{number}") } else { format!("{prefix}{number:x}") };
+        addresses.push(address.parse().ok()?);
+    }
+    Some(addresses)
 }
