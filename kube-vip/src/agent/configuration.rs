@@ -124,8 +124,8 @@ impl Agent {
 
         state.connections.adopt_verdicts();
         let verdicts = state.connections.verdicts();
-        let is_planned = state.failures.is_empty()
-            && !self.peers.judges_each_change()
+        let may_skip_full_plan = state.failures.is_empty() && !self.peers.judges_each_change();
+        let is_planned = may_skip_full_plan
             && self.planner.update_endpoints(
                 &changed,
                 &verdicts,
@@ -216,7 +216,7 @@ impl Agent {
 
         let before = std::mem::replace(&mut self.configs.active, Arc::new(new));
         self.election.configure(&before, &self.configs.active);
-        self.add_members(state);
+        self.update_effective_config(state);
         state.refused = None;
     }
 
@@ -243,9 +243,9 @@ impl Agent {
         }
     }
 
-    /// Adds quorum members that the file does not list to the configured peers, and removes witnesses. Also takes
-    /// out the servers that a command has drained.
-    pub(super) fn add_members(&mut self, state: &mut State) {
+    /// Derives `state.config` from the active configuration: adds the quorum members that the file does not list to
+    /// the peers, removes witnesses, and takes out the servers that a command has drained.
+    pub(super) fn update_effective_config(&mut self, state: &mut State) {
         let mut config = Arc::clone(&self.configs.active);
         if let Some(member) = self.election.member() {
             for peer in member.unnamed(&self.configs.active) {

@@ -96,7 +96,8 @@ impl ConflictDetector {
                 Some(VipRole::Follower { owner: None }) | None => continue,
             };
 
-            let was_in_use = is_verified(&vip).unwrap_or(own_epoch != Some(first_epoch));
+            let is_first_owner = own_epoch == Some(first_epoch);
+            let was_in_use = is_verified(&vip).unwrap_or(!is_first_owner);
             let result = self.results.borrow().get(&vip).cloned();
             if was_in_use || matches!(result, Some(ProbeResult::Nobody)) {
                 self.mark_conflict_free(&vip);
@@ -106,6 +107,7 @@ impl ConflictDetector {
                 continue;
             }
 
+            // This host has been elected, but must not answer for the VIP yet.
             roles.insert(vip, VipRole::Follower { owner: None });
             if let Some(ProbeResult::Somebody(mac)) = result {
                 let previous_mac = self.conflicts.insert(vip, mac);

@@ -76,7 +76,8 @@ mod tests {
 
     #[test]
     fn initial_routes_wait_for_a_complete_view_until_a_timeout() {
-        let (mut convergence, start) = (Convergence::default(), Instant::now());
+        let mut convergence = Convergence::default();
+        let start = Instant::now();
         for (second, is_complete, had_routes, expected) in [
             (0, false, false, false),
             (60, false, true, false),
@@ -101,7 +102,8 @@ mod tests {
 
     #[test]
     fn isolation_outlasts_the_first_recovered_path_briefly() {
-        let (mut convergence, start) = (Convergence::default(), Instant::now());
+        let mut convergence = Convergence::default();
+        let start = Instant::now();
         let seen = [(0, false), (1, true), (60, true), (61, false), (63, false), (64, false)].map(
             |(second, lost)| {
                 convergence.update_isolation(lost, start + Duration::from_secs(second))

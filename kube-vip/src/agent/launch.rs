@@ -110,7 +110,8 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
         Ok(Some(setup)) => {
             start::run(setup, Lineage::Embedded, &mut preload, &mut signals).await.map(drop)
         }
-        other => other.map(drop),
+        Ok(None) => Ok(()),
+        Err(error) => Err(error),
     };
     preload.discard().await;
     result

@@ -105,11 +105,11 @@ fn ports_in_conntrack(ports: &Ports) -> Ports {
                 return;
             }
 
-            let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
-            if let Some(protocol) =
-                protocols.into_iter().find(|known| *known as u8 == connection.protocol)
-            {
-                used.extend(ports.get(&(target.ip(), target.port(), protocol)));
+            for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
+                let port = (target.ip(), target.port(), protocol);
+                if protocol as u8 == connection.protocol && ports.contains(&port) {
+                    used.insert(port);
+                }
             }
         })
     });

@@ -244,9 +244,10 @@ impl Agent {
         }
 
         // A report that cannot be sent must not make the loop spin.
-        let statuses = state.cluster.as_ref().and_then(|cluster| cluster.reporter.settles_in(now));
-        for report in [statuses, state.path_events.due_in(now)] {
-            timers.push(report.map(|time| time.max(RETRY)));
+        let statuses_due_in =
+            state.cluster.as_ref().and_then(|cluster| cluster.reporter.settles_in(now));
+        for due_in in [statuses_due_in, state.path_events.due_in(now)] {
+            timers.push(due_in.map(|delay| delay.max(RETRY)));
         }
 
         timers.into_iter().flatten().min()

@@ -37,9 +37,10 @@ impl Preload {
 
         // The uplink is not known yet, so expect XDP if any interface would use it.
         let links = links::snapshot().await.unwrap_or_default();
-        let mut hooks =
-            links.keys().map(|name| likely_hook(XdpMode::Auto, balances, [name], &links));
-        let hook = hooks.find(|hook| *hook == Hook::Xdp).unwrap_or(Hook::Tc);
+        let may_use_xdp = links
+            .keys()
+            .any(|name| likely_hook(XdpMode::Auto, balances, [name], &links) == Hook::Xdp);
+        let hook = if may_use_xdp { Hook::Xdp } else { Hook::Tc };
 
         let pending = lock.is_some().then(|| (instance.to_owned(), hook));
         Self { lock, pending, programs: None }
@@ -85,11 +86,16 @@ pub(super) fn likely_hook<'a>(
     uplinks: impl IntoIterator<Item = &'a String>,
     links: &Links,
 ) -> Hook {
-    let is_tc = choose_hooks(mode, uplinks, links).iter().all(|(name, uplink)| match uplink.xdp {
-        XdpMode::Auto => !balances || offloads::are_lost_under_xdp(name),
-        mode => mode == XdpMode::Tc,
-    });
-    if is_tc { Hook::Tc } else { Hook::Xdp }
+    for (name, uplink) in &choose_hooks(mode, uplinks, links) {
+        let uses_xdp = match uplink.xdp {
+            XdpMode::Auto => balances && !offloads::are_lost_under_xdp(name),
+            chosen => chosen != XdpMode::Tc,
+        };
+        if uses_xdp {
+            return Hook::Xdp;
+        }
+    }
+    Hook::Tc
 }
 
 /// Waits for the instance lock. Returns `None` on other errors, which [`Preload::lock`] reports later.
@@ -129,7 +135,8 @@ mod tests {
     async fn startup_waits_for_the_instance_lock() {
         let dir = TempDir::new();
         let other = InstanceLock::acquire(dir.path(), "a").unwrap();
-        let (dir, mut free) = (dir.path(), Box::pin(wait_for_lock(dir.path(), "a")));
+        let mut free = Box::pin(wait_for_lock(dir.path(), "a"));
+        let dir = dir.path();
         assert!(timeout(Duration::from_mins(1), &mut free).await.is_err());
         drop(other);
         let lock = timeout(Duration::from_secs(1), free).await.unwrap();

@@ -34,15 +34,16 @@ pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) ->
     let has_interfaces = config.vips.interfaces().next().is_some();
     find_vip_interfaces(config, links);
 
-    let unpruned = config.leave_out(|config, vip| {
+    let before_pruning = config.leave_out(|config, vip| {
         if let Some(error) = vip_error(vip, config, links) {
             return Some(error);
         }
         locks.take(vip).err().map(|error| error.to_string())
     });
+    let has_removed_vips = before_pruning.is_some();
 
-    let has_backend_links = add_backend_links(config, links);
-    has_backend_links || has_interfaces || unpruned.is_some()
+    let backend_links_may_change = add_backend_links(config, links);
+    backend_links_may_change || has_interfaces || has_removed_vips
 }
 
 /// Prunes `new` incrementally, given that `old` was pruned to `active`. Returns `None` if full validation is
@@ -64,17 +65,18 @@ pub(super) fn prune_incrementally(
 
     // Find interfaces for the changed addresses alone.
     let vips = changed.iter().filter_map(|vip| Some((*vip, new.vips.get(vip)?.clone()))).collect();
-    let mut part = Config { vips, services: ServicesByName::new(), ..active.clone() };
-    use_primary_names(&mut part, links);
-    find_vip_interfaces(&mut part, links);
-    if !part.has_same_rest(active) {
+    let mut changed_only = Config { vips, services: ServicesByName::new(), ..active.clone() };
+    use_primary_names(&mut changed_only, links);
+    find_vip_interfaces(&mut changed_only, links);
+    if !changed_only.has_same_rest(active) {
         return None;
     }
     for vip in &changed {
-        config.vips.set(*vip, part.vips.get(vip));
+        config.vips.set(*vip, changed_only.vips.get(vip));
     }
 
-    for vip in part.vips.addresses() {
+    // Lock the addresses that are new or changed, and release those that are gone.
+    for vip in changed_only.vips.addresses() {
         if !is_served(&config, vip) || vip_error(*vip, &config, links).is_some() {
             return None;
         }
@@ -170,11 +172,13 @@ mod tests {
             let scratch = TempDir::new();
             let mut locks = VipLocks::acquire(scratch.path(), "test", [[10, 0, 0, 9].into()]).unwrap();
             let mut services = [None; 4];
-            let (mut read, mut written) = (config(&services), config(&services));
+            let mut read = config(&services);
+            let mut written = config(&services);
             for (number, service) in changes {
                 let is_first = services == [None; 4] && service.is_some_and(|it| it.0 > 2 && it.1.is_empty());
                 services[number] = service;
-                let (new, mut whole) = (config(&services), config(&services));
+                let new = config(&services);
+                let mut whole = config(&services);
                 let revised = prune_incrementally(&read, &written, &new, &links, &mut locks);
                 let locked: Vec<IpAddr> = locks.vips().collect();
                 prune(&mut whole, &links, &mut locks);
@@ -185,7 +189,8 @@ mod tests {
                     prop_assert_eq!(&revised, &whole);
                     prop_assert!(locks.vips().eq(locked));
                 }
-                (read, written) = (new, whole);
+                read = new;
+                written = whole;
             }
         }
     }

@@ -118,9 +118,10 @@ impl Agent {
         let checks = self.sources.into_checks();
         drop((self.http, self.configs, self.heartbeat));
 
-        let cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
+        let leave_cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
         let peers = state.drivers.peers.take().and_then(Arc::into_inner);
-        tokio::join!(cluster, OptionFuture::from(peers.map(Peers::leave)), checks.finish());
+        let leave_peers = OptionFuture::from(peers.map(Peers::leave));
+        tokio::join!(leave_cluster, leave_peers, checks.finish());
     }
 
     /// Hands over the VIPs. `Clear` then waits for peers to take them; `Keep` first tells the election of the restart.

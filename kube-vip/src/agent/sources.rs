@@ -162,7 +162,7 @@ impl Sources {
         update(&self.flux_probe, FluxProbe::of(uplinks, &self.links.borrow()));
     }
 
-    /// Sets the peers to probe.
+    /// Sets the peers to probe, and whether the paths to them are tested with TCP too.
     pub(super) fn probe(&self, config: &Config, mut targets: Targets) {
         // The election listens on the peer port, so it must stay open even without peers to probe.
         if targets.peers.is_empty()
@@ -172,10 +172,10 @@ impl Sources {
             targets.port = port;
         }
 
-        let may_forward = self.expects_services
-            || plan::may_forward_tcp(config)
-            || (!config.services.is_empty() && !targets.paths.is_empty());
-        update(&self.detector.tests_tcp, may_forward && config.wireguard.is_none());
+        let has_services_and_paths = !config.services.is_empty() && !targets.paths.is_empty();
+        let may_forward_tcp =
+            self.expects_services || plan::may_forward_tcp(config) || has_services_and_paths;
+        update(&self.detector.tests_tcp, may_forward_tcp && config.wireguard.is_none());
         update(&self.targets, targets);
     }
 

@@ -78,17 +78,15 @@ impl Agent {
         let orders = self.election.member().map(|member| member.orders());
 
         async move {
+            let answer_host_command = |command, responder| {
+                host_requests::reply(reader.clone(), upgrades.clone(), command, responder)
+            };
             tokio::join!(
                 socket.serve_with_doctor(
                     |request| requests::reply(&reader, &heartbeat, orders.as_ref(), request),
                     |name| diagnose::steps(reader.clone(), name),
                     |scope| diagnose::conditions(reader.clone(), scope),
-                    |command, responder| host_requests::reply(
-                        reader.clone(),
-                        upgrades.clone(),
-                        command,
-                        responder
-                    ),
+                    answer_host_command,
                 ),
                 requests::serve_queries(&reader, queries),
                 requests::dump(&reader, dump),

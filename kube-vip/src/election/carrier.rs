@@ -158,7 +158,8 @@ mod tests {
 
     /// Returns the eligibility after each `(second, has carrier, another host owns)` step.
     fn story(policy: LinkDownPolicy, told: &[(u64, bool, bool)]) -> Vec<bool> {
-        let (mut carrier, start) = (Carrier::new(policy), Instant::now());
+        let mut carrier = Carrier::new(policy);
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         told.iter()
             .map(|(second, link, others)| carrier.update_eligibility(*link, *others, at(*second)))
@@ -199,7 +200,8 @@ mod tests {
     #[test]
     fn changes_in_returns_the_time_to_the_next_transition() {
         let policy = LinkDownPolicy { patience: Duration::from_secs(30), alone: true };
-        let (mut carrier, now) = (Carrier::new(policy), Instant::now());
+        let mut carrier = Carrier::new(policy);
+        let now = Instant::now();
         carrier.update_eligibility(true, false, now);
         assert_eq!(carrier.changes_in(now), None);
         carrier.update_eligibility(false, false, now);

@@ -110,10 +110,13 @@ async fn renew_periodically(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if owned.has_changed().is_err() {
+        let is_sender_gone = owned.has_changed().is_err();
+        if is_sender_gone {
             return;
         }
-        if heartbeat.borrow().elapsed() <= STALL_TIMEOUT {
+
+        let is_stalled = heartbeat.borrow().elapsed() > STALL_TIMEOUT;
+        if !is_stalled {
             let owned = owned.borrow().clone();
             owned.offer(&fence);
         }

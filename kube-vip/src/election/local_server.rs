@@ -43,10 +43,12 @@ impl LocalServer {
         situation: Situation<'_>,
         now: Instant,
     ) -> Participation {
-        let known = situation.health.filter(|health| health.sure);
-        let is_presumed_up = known.is_none_or(|health| health.up);
+        let known_health = situation.health.filter(|health| health.sure);
+        let is_presumed_up = known_health.is_none_or(|health| health.up);
         if is_presumed_up {
-            *self = Self { was_up: self.was_up || known.is_some(), ..Self::default() };
+            self.was_up |= known_health.is_some();
+            self.released_at = None;
+            self.worse_since = None;
             return Participation::Takes;
         }
 
@@ -56,13 +58,9 @@ impl LocalServer {
             self.worse_since = None;
         }
 
-        if self.was_up && situation.owns && self.released_at.is_none() {
-            // An unready server still has its connections, and a stall of etcd makes all servers unready.
-            let needs_better_peer =
-                !situation.is_unreachable && situation.has_better_peer.is_some();
-            let has_lasting_better_peer =
-                self.worse_since.is_some_and(|since| since + situation.check_time <= now);
-            if needs_better_peer && !has_lasting_better_peer {
+        let may_release = self.was_up && situation.owns && self.released_at.is_none();
+        if may_release {
+            if self.awaits_better_peer(situation, now) {
                 return Participation::Takes;
             }
             if situation.reaches_api {
@@ -74,6 +72,15 @@ impl LocalServer {
             Some(time) if now < time + HANDOVER_TIMEOUT => Participation::Leaves,
             _ => Participation::Waits,
         }
+    }
+
+    /// Whether to keep the VIPs until another node's server has been healthy for `check_time`. An unready server still
+    /// has its connections, and a stall of etcd makes all servers unready.
+    fn awaits_better_peer(&self, situation: Situation<'_>, now: Instant) -> bool {
+        let hears_peers = situation.has_better_peer.is_some();
+        let has_lasting_better_peer =
+            self.worse_since.is_some_and(|since| since + situation.check_time <= now);
+        !situation.is_unreachable && hears_peers && !has_lasting_better_peer
     }
 }
 
@@ -132,7 +139,8 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let health = |sure, up| Health { up, sure, since: start, error: None };
-        let (up, down) = (health(true, true), health(true, false));
+        let up = health(true, true);
+        let down = health(true, false);
         let mut server = LocalServer::default();
         assert_eq!(server.participation(unheard(None, true), at(0)), Participation::Takes);
         assert_eq!(

@@ -343,7 +343,8 @@ impl Election for Member {
             node.set_peers(self.settings.peers.clone());
         }
 
-        if self.absences.is_some() {
+        let discovers_peers = self.absences.is_some();
+        if discovers_peers {
             self.update_bootstrap(before, config);
         } else {
             self.submit_peer_changes(before, config);

@@ -57,7 +57,8 @@ pub(super) fn service_lease_participation<'a>(
     if holder == Some(host) {
         let is_well_placed =
             is_near(near, host) || !eligible.iter().any(|other| is_near(near, other));
-        let keeps = (is_well_placed && eligible.contains(host)) || eligible.is_empty();
+        let should_keep = is_well_placed && eligible.contains(host);
+        let keeps = should_keep || eligible.is_empty();
         return participation(host, holder, keeps);
     }
 
@@ -109,7 +110,8 @@ fn target_hosts<'a>(eligible: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Op
     // Leases move from the most to the least loaded host until the shares are even.
     while let Some((from, to)) = find_imbalance(&shares) {
         let movable = targets.iter_mut().zip(leases).filter(|(target, _)| **target == Some(from));
-        if let Some((target, _)) = movable.max_by_key(|(_, (lease, _))| score(lease, to)) {
+        let best_for_recipient = movable.max_by_key(|(_, (lease, _))| score(lease, to));
+        if let Some((target, _)) = best_for_recipient {
             *target = Some(to);
         }
         *shares.entry(from).or_default() -= 1;
@@ -212,7 +214,8 @@ mod tests {
         ) {
             turn(&able, &mut holders);
             let lost = *lost.get(&able.iter().copied().collect::<Vec<_>>());
-            let (before, mut left) = (holders.clone(), able.clone());
+            let before = holders.clone();
+            let mut left = able.clone();
             left.remove(lost);
             for at in 0..before.len() {
                 if before[at] == Some(lost) {
@@ -255,7 +258,8 @@ mod tests {
 
     #[test]
     fn a_service_lease_prefers_a_host_near_the_service() {
-        let (able, near) = (BTreeSet::from(["n1", "n2"]), BTreeSet::from(["n2".to_owned()]));
+        let able = BTreeSet::from(["n1", "n2"]);
+        let near = BTreeSet::from(["n2".to_owned()]);
         let of = |host, near| service_lease_participation(host, &able, ("a", Some("n1")), near);
         assert_eq!(
             [of("n1", Some(&near)), of("n2", Some(&near))],

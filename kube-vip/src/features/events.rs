@@ -41,15 +41,18 @@ impl ErrorEvents {
             let Some(service) = config.services.get(name) else { continue };
             let key = (name.clone(), error.clone());
 
-            let mut due = old.get(&key).copied().unwrap_or(Some(now + GRACE));
-            if due.is_some_and(|due| due <= now) {
-                due = None;
+            let mut report_at = match old.get(&key) {
+                Some(known) => *known,
+                None => Some(now + GRACE),
+            };
+            if report_at.is_some_and(|time| time <= now) {
+                report_at = None;
                 warn!(service = %name, reason, "{error}");
                 let about = Subject::Service { name: name.clone(), uid: Arc::clone(&service.uid) };
                 let note = format!("node {}: {error}", config.local_peer.id);
                 events.push(Event { about, warning: true, reason, action, note });
             }
-            self.due.insert(key, due);
+            self.due.insert(key, report_at);
         }
         events
     }

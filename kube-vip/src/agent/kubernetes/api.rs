@@ -123,11 +123,12 @@ fn failover_delays(group: &AgentGroup) -> Vec<FailoverDelay> {
 
 /// Why this agent's view of the cluster may be outdated. Only reported: no decision depends on it.
 pub(crate) fn staleness(server: &Access) -> Option<String> {
-    let mut resources = server.freshness().resources();
-    resources.retain(|_, stale| stale.is_some());
+    let mut stale_resources = server.freshness().resources();
+    stale_resources.retain(|_, staleness| staleness.is_some());
 
-    let error = &resources.values().flatten().max()?.error;
-    let names = Vec::from_iter(resources.keys().cloned()).join(", ");
+    let stalest = stale_resources.values().flatten().max()?;
+    let error = &stalest.error;
+    let names = Vec::from_iter(stale_resources.keys().cloned()).join(", ");
     let saved = match server.freshness().saved_age() {
         Some(age) => format!(" (state saved {}s ago)", age.as_secs()),
         None => String::new(),

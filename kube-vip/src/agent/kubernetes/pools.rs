@@ -73,7 +73,8 @@ fn follow_lease(
 
         taken.mark_changed();
         while taken.changed().await.is_ok() {
-            let lease = if installation.name().is_some() || taken.borrow().allocator {
+            let needs_own_lease = installation.name().is_some() || taken.borrow().allocator;
+            let lease = if needs_own_lease {
                 installation.allocator_lease()
             } else {
                 CLOUD_PROVIDER_LEASE.to_owned()

@@ -61,15 +61,22 @@ async fn scope(manager: &Manager) -> String {
     let plane = manager.control_plane.as_ref();
     let services = manager.services.as_ref();
     let leases = [plane.map(|plane| &plane.lease), services.map(|services| &services.lease)];
+    let lease_namespaces =
+        leases.map(|lease| lease.map(|lease| (&lease.namespace, &lease.fallback_namespace)));
+    let service_namespace = services.map(|services| [&services.namespace]);
+    let balances_control_plane = plane.map(|plane| plane.balancer.is_some());
+    let announces_routes = manager.mode.is_routed() || manager.bgp.is_some();
+    let bgp_secret = manager.bgp.as_ref().map(|bgp| &bgp.secret);
+
     let settings = serde_json::json!([
         cluster,
         manager.node,
         own_namespace(),
-        services.map(|services| [&services.namespace]),
-        plane.map(|plane| plane.balancer.is_some()),
-        leases.map(|lease| lease.map(|lease| (&lease.namespace, &lease.fallback_namespace))),
-        manager.mode.is_routed() || manager.bgp.is_some(),
-        manager.bgp.as_ref().map(|bgp| &bgp.secret),
+        service_namespace,
+        balances_control_plane,
+        lease_namespaces,
+        announces_routes,
+        bgp_secret,
         manager.wireguard_namespace,
     ]);
 

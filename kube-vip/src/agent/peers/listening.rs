@@ -23,13 +23,15 @@ impl Listening {
     pub(super) fn update(&mut self, view: &View, pings: &Pings, now: Instant) -> bool {
         match *self {
             Self::New => *self = Self::Until(now + LISTENING_TIME),
-            Self::Until(time) if time <= now && has_silent_peer(view, pings) => {
-                let started = time - LISTENING_TIME;
-                *self = Self::AwaitingReportsUntil(started + RESET_AFTER);
+            Self::Until(deadline) if deadline <= now => {
+                if has_silent_peer(view, pings) {
+                    let started = deadline - LISTENING_TIME;
+                    *self = Self::AwaitingReportsUntil(started + RESET_AFTER);
+                } else {
+                    *self = Self::Done;
+                }
             }
-            Self::Until(time) | Self::AwaitingReportsUntil(time) if time <= now => {
-                *self = Self::Done;
-            }
+            Self::AwaitingReportsUntil(deadline) if deadline <= now => *self = Self::Done,
             _ => {}
         }
 

@@ -27,7 +27,7 @@ impl Agent {
         if !self.planner.has_planned() {
             self.snapshot.save(state);
         }
-        self.add_members(state);
+        self.update_effective_config(state);
         state.connections.adopt_verdicts();
 
         let needs_ipv6 = state.config.limits.ipv6;

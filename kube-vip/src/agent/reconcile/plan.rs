@@ -52,12 +52,18 @@ impl Planner {
         let Some(baseline) = &mut self.baseline else { return false };
 
         for (port, new) in changed {
-            let mut old_and_new = view.ports.get(port).into_iter().chain([new]);
-            if !old_and_new.all(|balancer| plan::have_next_hops(view, &balancer.backends)) {
+            if let Some(old) = view.ports.get(port)
+                && !plan::have_next_hops(view, &old.backends)
+            {
+                return false;
+            }
+            if !plan::have_next_hops(view, &new.backends) {
                 return false;
             }
         }
-        if !plan::follow(view, baseline, changed) {
+
+        let is_baseline_updated = plan::follow(view, baseline, changed);
+        if !is_baseline_updated {
             return false;
         }
 

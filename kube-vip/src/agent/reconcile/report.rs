@@ -66,8 +66,11 @@ impl Agent {
         outcome: &mut Outcome,
     ) {
         // A peer may still be loading its programs with IPv6, and would lose the first clients.
-        self.has_untested_ipv6 =
-            self.awaits_ipv6(state) || (self.has_untested_ipv6 && has_unprobed_peer(state, view));
+        if self.awaits_ipv6(state) {
+            self.has_untested_ipv6 = true;
+        } else if self.has_untested_ipv6 {
+            self.has_untested_ipv6 = has_unprobed_peer(state, view);
+        }
 
         let path_event = state.path_events.due_event(view, Instant::now());
         let Some(cluster) = &mut state.cluster else { return };
@@ -111,7 +114,8 @@ impl Agent {
 
         // Without a quorum, only the results of an owner count.
         let Some(peers) = &state.drivers.peers else { return };
-        if !view.standings.values().any(|role| matches!(role, VipRole::Owner { .. })) {
+        let is_owner = view.standings.values().any(|role| matches!(role, VipRole::Owner { .. }));
+        if !is_owner {
             peers.report_excluded(None);
             return;
         }

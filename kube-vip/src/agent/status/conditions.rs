@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::services::services;
 use super::{Snapshot, blocked_replies, frontends, vips};
-use crate::config::{Protocol, ServiceCondition};
+use crate::config::{Protocol, Service, ServiceCondition};
 use crate::plan::{DataPlane, ForwardingPath, Frontend};
 use crate::status::diagnosis::diagnose;
 use crate::status::{Code, Condition, ServiceStatus, Status};
@@ -30,7 +30,8 @@ pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Sn
     // A condition of the host is left out if the list has a more detailed one already.
     let codes: BTreeSet<Code> = found.iter().map(|condition| condition.code).collect();
     for condition in snapshot.conditions.all() {
-        if !details_of(condition.code).iter().any(|code| codes.contains(code)) {
+        let has_details = details_of(condition.code).iter().any(|code| codes.contains(code));
+        if !has_details {
             found.push(condition.clone());
         }
     }
@@ -97,18 +98,11 @@ fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
 
 /// A sample of the Services whose problems show only in their status, and not in the source's.
 fn failing_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
-    let planned = &snapshot.desired.dataplane;
     let mut failing = Vec::new();
-
     for service in snapshot.config.services.values() {
-        let is_suspect = service.troubles.is_empty()
-            && service
-                .vips
-                .iter()
-                .any(|vip| is_proxied_here(planned, *vip) || awaits_node(snapshot, *vip));
-        if is_suspect {
-            failing
-                .extend(services(snapshot, std::iter::once(service)).into_iter().filter(may_fail));
+        if is_suspect(snapshot, service) {
+            let statuses = services(snapshot, std::iter::once(service));
+            failing.extend(statuses.into_iter().filter(may_fail));
         }
         if failing.len() == SAMPLE_SIZE {
             break;
@@ -122,6 +116,16 @@ fn may_fail(service: &ServiceStatus) -> bool {
     reasons.any(|reason| service.policy == "Local" || reason != ServiceCondition::DELEGATED)
 }
 
+/// Whether a Service may have a problem although the source reports none.
+fn is_suspect(snapshot: &Snapshot, service: &Service) -> bool {
+    if !service.troubles.is_empty() {
+        return false;
+    }
+
+    let planned = &snapshot.desired.dataplane;
+    service.vips.iter().any(|vip| is_proxied_here(planned, *vip) || awaits_node(snapshot, *vip))
+}
+
 /// Whether a port of an address has Pods only on silent nodes.
 fn awaits_node(snapshot: &Snapshot, vip: IpAddr) -> bool {
     let silent = snapshot.view.silent_hosts();
@@ -129,10 +133,13 @@ fn awaits_node(snapshot: &Snapshot, vip: IpAddr) -> bool {
         return false;
     }
 
-    let ports = snapshot.view.ports.starting_at(&(vip, 0, Protocol::Tcp));
+    let lowest_key = (vip, 0, Protocol::Tcp);
+    let ports = snapshot.view.ports.starting_at(&lowest_key);
     for (_, balancer) in ports.take_while(|((address, ..), _)| *address == vip) {
-        let mut pods = balancer.backends.iter().filter(|pod| pod.weight > 0);
-        if pods.all(|pod| pod.node.is_some_and(|node| silent.contains_key(node.as_str()))) {
+        let mut ready_pods = balancer.backends.iter().filter(|pod| pod.weight > 0);
+        let are_all_silent =
+            ready_pods.all(|pod| pod.node.is_some_and(|node| silent.contains_key(node.as_str())));
+        if are_all_silent {
             return true;
         }
     }

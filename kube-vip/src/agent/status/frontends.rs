@@ -142,22 +142,30 @@ fn upstream_status(
     upstream: &Upstream,
     total_weight: u32,
 ) -> ProxyBackendStatus {
-    let exclusion = match &upstream.health {
-        _ if !upstream.excluded => None,
-        Some(health) if !health.up => failure(health),
-        _ => Some("this address leads back to the proxy itself".to_owned()),
-    };
+    let backend = &upstream.backend;
+    let reason = exclusion_reason(upstream)
+        .or_else(|| standby(&state.config, &proxy.name, &backend.address, backend.weight));
 
     ProxyBackendStatus {
-        url: upstream.backend.url(),
-        address: upstream.backend.address,
+        url: backend.url(),
+        address: backend.address,
         state: if upstream.excluded { BackendState::NotReady } else { BackendState::Ready },
-        reason: exclusion.or_else(|| {
-            standby(&state.config, &proxy.name, &upstream.backend.address, upstream.backend.weight)
-        }),
+        reason,
         health: upstream.health.as_ref().map(health),
-        weight: upstream.backend.weight,
+        weight: backend.weight,
         share: f64::from(upstream.share()) / f64::from(total_weight.max(1)),
+    }
+}
+
+/// Why a proxy sends nothing to this backend; `None` unless it is excluded.
+fn exclusion_reason(upstream: &Upstream) -> Option<String> {
+    if !upstream.excluded {
+        return None;
+    }
+
+    match &upstream.health {
+        Some(health) if !health.up => failure(health),
+        _ => Some("this address leads back to the proxy itself".to_owned()),
     }
 }
 

@@ -108,12 +108,7 @@ fn without_features(state: &State, conditions: &HostConditions) -> Status {
         routing: routing::routing(state),
         proxies: proxies(state),
         failovers: state.owners.failovers.clone().into(),
-        tables: state
-            .drivers
-            .dataplane
-            .usage()
-            .map(|(name, (used, capacity))| TableStatus { name: name.to_owned(), used, capacity })
-            .collect(),
+        tables: tables(state),
         counters: counters(state),
         notices: conditions.notices(),
         ..Status::default()
@@ -193,7 +188,8 @@ fn egress_mode(egress: Egress) -> EgressMode {
 }
 
 fn clients(state: &State) -> ClientsStatus {
-    let sockets = state.drivers.dataplane.sockets();
+    let dataplane = &state.drivers.dataplane;
+    let sockets = dataplane.sockets();
     let processes = match state.config.local_clients {
         LocalClients::Host => "host",
         LocalClients::All => "all",
@@ -204,10 +200,7 @@ fn clients(state: &State) -> ClientsStatus {
         processes: processes.to_owned(),
         way: if sockets.cgroup().is_some() { ClientsPath::Led } else { ClientsPath::Owner },
         cgroup: sockets.cgroup().map(|path| path.display().to_string()),
-        reason: sockets
-            .reason()
-            .map(str::to_owned)
-            .or_else(|| state.drivers.dataplane.unavailable.clone()),
+        reason: sockets.reason().map(str::to_owned).or_else(|| dataplane.unavailable.clone()),
     }
 }
 
@@ -245,6 +238,14 @@ fn process(usage: Usage) -> ProcessStatus {
         most_files: usage.most_files,
         started: usage.started,
     }
+}
+
+fn tables(state: &State) -> Vec<TableStatus> {
+    let mut tables = Vec::new();
+    for (name, (used, capacity)) in state.drivers.dataplane.usage() {
+        tables.push(TableStatus { name: name.to_owned(), used, capacity });
+    }
+    tables
 }
 
 /// The counters that are not zero.

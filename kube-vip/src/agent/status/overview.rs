@@ -14,10 +14,10 @@ pub(in crate::agent) fn overview(snapshot: &Snapshot, search: &str) -> Overview 
     let planned = &snapshot.desired.dataplane;
     let search = search.trim().to_lowercase();
 
-    let ports = planned.frontends.iter().filter(|((vip, ..), frontend)| {
+    let matching_frontends = planned.frontends.iter().filter(|((vip, ..), frontend)| {
         matches(vip, &search) || frontend.name.to_lowercase().contains(&search)
     });
-    let frontends = frontends(snapshot, ports.take(MAX_ROWS));
+    let frontends = frontends(snapshot, matching_frontends.take(MAX_ROWS));
 
     let listed: BTreeSet<_> = frontends.iter().map(|frontend| frontend.address).collect();
     let addresses =

@@ -86,7 +86,8 @@ pub(in crate::agent) fn of_service(snapshot: &Snapshot, query: &str) -> anyhow::
 pub(in crate::agent) fn of_balancer(snapshot: &Snapshot, name: &str) -> Option<Status> {
     let planned = &snapshot.desired.dataplane;
     let mut balancers = snapshot.config.load_balancers.iter();
-    let name = &balancers.find(|balancer| balancer.name.eq_ignore_ascii_case(name.trim()))?.name;
+    let balancer = balancers.find(|balancer| balancer.name.eq_ignore_ascii_case(name.trim()))?;
+    let name = &balancer.name;
 
     let named = planned.frontends.iter().filter(|(_, frontend)| frontend.name == *name);
     let frontends = frontends(snapshot, named);

@@ -152,7 +152,11 @@ pub(in crate::agent) fn blocked_replies(
     let blocked = if may_have_security_groups { BTreeSet::new() } else { blocked_hosts(snapshot) };
 
     snapshot.desired.dataplane.vips.iter().filter_map(move |(address, vip)| {
-        let (owner, _) = blocked.get(&(vip.owner.as_deref()?, address.is_ipv4()))?;
+        let owner = vip.owner.as_deref()?;
+        if !blocked.contains(&Sender::new(owner, address)) {
+            return None;
+        }
+
         let message = format!(
             "the network drops packets with a VIP as their source address from the owner {owner}"
         );
@@ -161,8 +165,21 @@ pub(in crate::agent) fn blocked_replies(
     })
 }
 
-/// The hosts whose packets from a VIP are dropped, each with whether that concerns IPv4.
-fn blocked_hosts(snapshot: &Snapshot) -> BTreeSet<(&str, bool)> {
+/// A host as the source of packets of one IP version.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Sender<'a> {
+    host: &'a str,
+    is_ipv4: bool,
+}
+
+impl<'a> Sender<'a> {
+    fn new(host: &'a str, address: &IpAddr) -> Self {
+        Self { host, is_ipv4: address.is_ipv4() }
+    }
+}
+
+/// The hosts whose packets from a VIP are dropped.
+fn blocked_hosts(snapshot: &Snapshot) -> BTreeSet<Sender<'_>> {
     let this_host = snapshot.config.local_peer.id.as_str();
     let mut blocked = BTreeSet::new();
     let mut open = BTreeSet::new();
@@ -171,13 +188,13 @@ fn blocked_hosts(snapshot: &Snapshot) -> BTreeSet<(&str, bool)> {
         for address in &peer.addresses {
             let Some(Probe::Answered(answer)) = snapshot.view.probes.get(address) else { continue };
             if answer.paths.report.is_some_and(|report| report.replies_blocked) {
-                blocked.insert((peer.id.as_str(), address.is_ipv4()));
+                blocked.insert(Sender::new(&peer.id, address));
             }
 
             if answer.paths.from_vip == PathState::Blocked {
-                blocked.insert((this_host, address.is_ipv4()));
+                blocked.insert(Sender::new(this_host, address));
             } else if answer.paths.from_vip == PathState::Open {
-                open.insert((this_host, address.is_ipv4()));
+                open.insert(Sender::new(this_host, address));
             }
         }
     }

@@ -31,7 +31,11 @@ pub(in crate::agent) async fn server_report(reader: &Reader) -> ServerReport {
     if let Some(counter) = counter {
         match spawn_blocking(move || counter.count()).await {
             Ok(Ok(counts)) => add_counts(&mut rows, &ports, counts),
-            _ => rows.values_mut().for_each(|row| row.connections = None),
+            _ => {
+                for row in rows.values_mut() {
+                    row.connections = None;
+                }
+            }
         }
     }
 

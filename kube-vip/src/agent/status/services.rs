@@ -84,10 +84,11 @@ fn no_proxy_endpoints(
     service: &config::Service,
     status: &ServiceStatus,
 ) -> Option<ServiceProblem> {
-    if !status.pods.is_empty()
-        || is_delegated(service)
-        || has_problem(status, Code::NoEndpoints.name())
-    {
+    if !status.pods.is_empty() || is_delegated(service) {
+        return None;
+    }
+    let is_reported = has_problem(status, Code::NoEndpoints.name());
+    if is_reported {
         return None;
     }
 
@@ -209,6 +210,7 @@ fn summarise(
     owner: impl Fn(&IpAddr) -> Option<String>,
     packets: impl Fn(&TransportAddr) -> u64,
 ) -> ServiceStatus {
+    let own_balancers = ports(service).filter_map(|port| balancers.get(&port));
     ServiceStatus {
         namespace: service.name.namespace.to_string(),
         name: service.name.name.to_string(),
@@ -216,7 +218,7 @@ fn summarise(
         owner: service.vips.iter().find_map(owner),
         announced: None,
         policy: service.policy.to_string(),
-        pods: pods(ports(service).filter_map(|port| balancers.get(&port)).map(Arc::as_ref)),
+        pods: pods(own_balancers.map(Arc::as_ref)),
         packets: ports(service).map(|port| packets(&port)).sum(),
         troubles: service.troubles.iter().map(problem).collect(),
         ports: service.ports.iter().map(port_name).collect(),
@@ -282,7 +284,8 @@ mod tests {
             let mut balancer = config.load_balancers[0].clone();
             balancer.port = port;
             balancer.backends = pods.map(backend).into();
-            let (protocol, balancer) = (balancer.protocol, Arc::new(balancer));
+            let protocol = balancer.protocol;
+            let balancer = Arc::new(balancer);
             let transport_addr = |vip: &IpAddr| -> TransportAddr { (*vip, port, protocol) };
             ports.extend(vips.iter().map(|vip| (transport_addr(vip), Arc::clone(&balancer))));
         }

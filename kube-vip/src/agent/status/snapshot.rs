@@ -199,7 +199,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_gets_the_saved_state_only_while_the_current_one_is_locked() {
-        let (state, saved) = (Mutex::new("current"), watch::Sender::new(Some("saved")));
+        let state = Mutex::new("current");
+        let saved = watch::Sender::new(Some("saved"));
         let read = || timeout(2 * MAX_WAIT, current_or_saved(&state, |it| *it, saved.subscribe()));
         assert_eq!(read().await, Ok("current"));
         let _change = state.lock().await;

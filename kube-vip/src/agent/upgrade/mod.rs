@@ -51,7 +51,9 @@ pub(super) async fn begin(upgrades: Option<mpsc::Sender<Upgrade>>, responder: Re
     let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     let started = spawn_blocking(move || Successor::start(&program)).await;
     match started.unwrap_or_else(|error| Err(error.into())) {
-        Ok(successor) => drop(upgrades.send(Upgrade { successor, responder }).await),
+        Ok(successor) => {
+            let _ = upgrades.send(Upgrade { successor, responder }).await;
+        }
         Err(error) => {
             let reason = describe_failure(&error);
             warn!("{reason}");

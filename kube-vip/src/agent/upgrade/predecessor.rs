@@ -115,16 +115,15 @@ impl Predecessor {
 
         let (successor, response) = match services.hand_over(&successor, upkeep.as_ref()).await {
             Ok(()) => {
-                let (pid, version) = (successor.pid, successor.version.clone());
+                let pid = successor.pid;
+                let version = successor.version.clone();
                 (successor, HostResponse::Upgraded { pid, version })
             }
             Err(error) => {
                 let reason = describe_failure(&error);
                 error!("{reason}");
-                (
-                    services.fall_back(successor, upkeep.as_ref()).await?,
-                    HostResponse::Failed(reason),
-                )
+                let old_version = services.fall_back(successor, upkeep.as_ref()).await?;
+                (old_version, HostResponse::Failed(reason))
             }
         };
 
@@ -185,21 +184,21 @@ impl Services {
 
         // A slower data plane is better than no agent.
         self.has_programs = false;
-        let result = match Successor::start(Path::new(OWN_PROGRAM)) {
-            Ok(successor) => match self.hand_over(&successor, upkeep).await {
-                Ok(()) => return Ok(successor),
-                Err(error) => {
-                    self.take_back(successor);
-                    Err(error)
-                }
-            },
-            Err(error) => Err(error),
+        let error = match Successor::start(Path::new(OWN_PROGRAM)) {
+            Ok(successor) => {
+                let Err(error) = self.hand_over(&successor, upkeep).await else {
+                    return Ok(successor);
+                };
+                self.take_back(successor);
+                error
+            }
+            Err(error) => error,
         };
 
         if let Some(election) = self.election.take() {
             election.stop().await;
         }
-        result.context("the old version failed to start again too")
+        Err(error.context("the old version failed to start again too"))
     }
 
     fn take_back(&mut self, failed: Successor) {

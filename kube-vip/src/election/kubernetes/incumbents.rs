@@ -53,8 +53,8 @@ impl Incumbents {
 
         // If a Lease unites the addresses of several nodes, some have to move.
         for (lease, mut nodes) in owners {
-            if let Some(node) = nodes.pop_first()
-                && nodes.is_empty()
+            if nodes.len() == 1
+                && let Some(node) = nodes.pop_first()
             {
                 self.by_lease.insert(lease.clone(), Incumbent { node, until: now + RESERVATION });
             }

@@ -52,7 +52,8 @@ impl LegacyOwners {
     /// for other Services indefinitely.
     fn shared_lease_covers_all(&self) -> bool {
         let RegistrySettings { rules, services, .. } = &self.settings;
-        if !rules.elect_each || rules.namespace.is_some() || !rules.class.serves(None) {
+        let serves_all_by_default = rules.namespace.is_none() && rules.class.serves(None);
+        if !rules.elect_each || !serves_all_by_default {
             return false;
         }
         if TakenLeases::of(&self.config.borrow()).services {
@@ -110,11 +111,13 @@ impl LegacyOwners {
         in_use: &mut BTreeMap<IpAddr, Mac>,
     ) {
         let owners = self.last_owners(silent);
-        let nodes = owners.iter().map(|(vip, node)| (*node, silent[vip])).collect();
-        let macs = foreign_answers(nodes, self.links.clone()).await;
+        let node_segments =
+            owners.iter().map(|(vip, node_address)| (*node_address, silent[vip])).collect();
+        let node_macs = foreign_answers(node_segments, self.links.clone()).await;
 
-        for (vip, node) in owners {
-            if macs.get(&node) == in_use.get(&vip) {
+        for (vip, node_address) in owners {
+            let is_incumbent = node_macs.get(&node_address) == in_use.get(&vip);
+            if is_incumbent {
                 in_use.remove(&vip);
                 self.incumbents.release(&vip);
             }

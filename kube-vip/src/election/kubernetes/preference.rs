@@ -80,7 +80,8 @@ mod tests {
     fn failback_is_delayed_and_backs_off_after_a_failure() {
         let preferred =
             PreferredNode { name: "n1".into(), failback: Some(Duration::from_secs(10)) };
-        let (mut preference, start) = (Preference::default(), Instant::now());
+        let mut preference = Preference::default();
+        let start = Instant::now();
         for (second, holder, is_up, expected) in [
             (0, None, false, Waits),
             (1, Some("n1"), true, Takes),

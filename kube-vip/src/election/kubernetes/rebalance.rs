@@ -121,15 +121,8 @@ impl Rebalancer {
         proposals
     }
 
-    /// Debounces `part`: keeps a surplus Lease until the release delay and any backoff have passed.
-    fn debounce(
-        &mut self,
-        lease: &LeaseName,
-        holder: Option<&str>,
-        part: Participation,
-        delay: Duration,
-        now: Instant,
-    ) -> Participation {
+    /// Notes when this host's release of a Lease takes effect, and backs off if the Lease then returns to this host.
+    fn track_release(&mut self, lease: &LeaseName, holder: Option<&str>, now: Instant) {
         if let Some(holder) = holder {
             let was_released = self.released.remove(lease);
             if was_released && holder == self.services.node {
@@ -139,6 +132,18 @@ impl Rebalancer {
             // A release counts only now, because the Lease still names this host while it is under way.
             self.released.insert(lease.clone());
         }
+    }
+
+    /// Debounces `part`: keeps a surplus Lease until the release delay and any backoff have passed.
+    fn debounce(
+        &mut self,
+        lease: &LeaseName,
+        holder: Option<&str>,
+        part: Participation,
+        delay: Duration,
+        now: Instant,
+    ) -> Participation {
+        self.track_release(lease, holder, now);
 
         if part != Participation::Leaves {
             self.surplus_since.remove(lease);
@@ -217,11 +222,11 @@ fn service_lease_participation(
 
     // The holder competes with the best of the other nodes.
     let others = eligible.iter().filter(|node| Some(**node) != holder);
-    let best_other = others.filter_map(|node| rank(node, locality, pod_nodes)).max();
+    let best_other_rank = others.filter_map(|node| rank(node, locality, pod_nodes)).max();
     let mut candidates = eligible.clone();
     candidates.retain(|&node| {
-        let rank = rank(node, locality, pod_nodes);
-        rank.is_some() && (rank == best_other || Some(node) == holder)
+        let Some(node_rank) = rank(node, locality, pod_nodes) else { return false };
+        Some(node_rank) == best_other_rank || Some(node) == holder
     });
 
     let part = shard_assignment::service_lease_participation(host, &candidates, lease, pod_nodes);
@@ -233,7 +238,7 @@ fn service_lease_participation(
     let can_hand_over = holder == Some(host) && placement.forwards;
     if can_hand_over
         && let Some(delay) = locality.failback()
-        && best_other > rank(host, locality, pod_nodes)
+        && best_other_rank > rank(host, locality, pod_nodes)
     {
         return (Participation::Leaves, delay);
     }

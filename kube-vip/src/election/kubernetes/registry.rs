@@ -188,7 +188,8 @@ async fn run(
         }
 
         let old_grants = std::mem::replace(&mut grants, ownership.lock().grants().clone());
-        if is_new_notice || !old_grants.ptr_eq(&grants) {
+        let have_grants_changed = !old_grants.ptr_eq(&grants);
+        if is_new_notice || have_grants_changed {
             notices.send_replace(notice);
         }
 

@@ -142,22 +142,25 @@ impl Writer {
             });
         }
         if is_kept {
-            // The VIPs are enabled without the `svc_leases` check, which needs the API server. The registry still
-            // gives each address to one Lease only.
-            self.tenure.send_if_modified(|tenure| {
-                let was_open = std::mem::replace(&mut tenure.open, true);
-                !was_open
-            });
-
-            if held.last_uid.is_empty()
-                && let Some(verified) = &self.verified
-            {
-                // The list on the Lease cannot be read, but an earlier agent on this host has seen an owner.
-                verified.mark(|_| true);
-            }
+            self.open_without_api(&held);
         }
 
         self.publish_term(&held)
+    }
+
+    /// Enables the VIPs without the `svc_leases` check, which needs the API server. The registry still gives each
+    /// address to one Lease only.
+    fn open_without_api(&self, held: &Held) {
+        self.tenure.send_if_modified(|tenure| {
+            let was_open = std::mem::replace(&mut tenure.open, true);
+            !was_open
+        });
+
+        let has_seen_lease = !held.last_uid.is_empty();
+        if !has_seen_lease && let Some(verified) = &self.verified {
+            // The list on the Lease cannot be read, but an earlier agent on this host has seen an owner.
+            verified.mark(|_| true);
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Held> {

@@ -11,9 +11,16 @@ use kube_vip_vrrp::Advertisement;
 
 #[derive(Default)]
 pub(super) struct PeerList {
+    /// A peer whose list differs from this host's, and that list.
     differing: Option<(IpAddr, Vec<IpAddr>)>,
-    /// The last advertisement that was no repetition: its source, priority and time.
-    original: Option<(IpAddr, u8, Duration)>,
+    /// The last advertisement that was no repetition.
+    last_original: Option<Arrival>,
+}
+
+struct Arrival {
+    source: IpAddr,
+    priority: u8,
+    time: Duration,
 }
 
 impl PeerList {
@@ -29,7 +36,7 @@ impl PeerList {
             return false;
         }
 
-        self.original = Some((source, other.priority, now));
+        self.last_original = Some(Arrival { source, priority: other.priority, time: now });
         self.differing.take_if(|(from, _)| *from == source);
 
         let differs = !is_same(&own.addresses, &other.addresses);
@@ -41,8 +48,10 @@ impl PeerList {
 
     /// Whether `other` follows its sender's last advertisement too closely to be the next periodic one.
     fn is_repetition(&self, other: &Advertisement, source: IpAddr, now: Duration) -> bool {
-        let Some((sender, priority, received_at)) = self.original else { return false };
-        sender == source && priority == other.priority && now < received_at + other.interval / 4
+        let Some(last) = &self.last_original else { return false };
+        last.source == source
+            && last.priority == other.priority
+            && now < last.time + other.interval / 4
     }
 
     /// A copy of `own` with the peer's list; `None` if that list is the same, or has only unrelated addresses.

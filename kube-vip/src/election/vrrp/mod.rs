@@ -132,12 +132,13 @@ impl Groups {
 
     /// Gives an order to the group of this VIP, and to the others of its sync group.
     pub(crate) fn order(&self, vip: IpAddr, order: Order) {
-        let has_vip = |handle: &Handle| handle.inputs.borrow().group.vips.contains(&vip);
-        let sync_group_of = |handle: &Handle| handle.inputs.borrow().options.sync_group.clone();
-        let sync_group = self.handles.iter().find(|handle| has_vip(handle)).and_then(sync_group_of);
+        let target = self.handles.iter().find(|handle| handle.has_vip(vip));
+        let sync_group = target.and_then(Handle::sync_group);
 
         for handle in &self.handles {
-            if has_vip(handle) || (sync_group.is_some() && sync_group_of(handle) == sync_group) {
+            if handle.has_vip(vip)
+                || sync_group.as_ref().is_some_and(|name| handle.is_in_sync_group(name))
+            {
                 handle.update(|inputs| {
                     let number = inputs.order.map_or(0, |(number, _)| number + 1);
                     inputs.order = Some((number, order));
@@ -222,6 +223,18 @@ impl Groups {
 }
 
 impl Handle {
+    fn has_vip(&self, vip: IpAddr) -> bool {
+        self.inputs.borrow().group.vips.contains(&vip)
+    }
+
+    fn sync_group(&self) -> Option<String> {
+        self.inputs.borrow().options.sync_group.clone()
+    }
+
+    fn is_in_sync_group(&self, name: &str) -> bool {
+        self.inputs.borrow().options.sync_group.as_deref() == Some(name)
+    }
+
     fn status(&self, config: &Config) -> VrrpStatus {
         let report = self.report.borrow().clone();
         let Inputs { group, is_drained, .. } = &*self.inputs.borrow();

@@ -57,6 +57,7 @@ async fn run_pending(mut pending: watch::Receiver<Vec<Command>>) {
     while pending.changed().await.is_ok() {
         let commands = pending.borrow_and_update().clone();
         for command in commands {
+            // A command with a timeout of its own is awaited to its end. Any other moves to the background if slow.
             let has_timeout = command.timeout != Duration::MAX;
             let max_wait = if has_timeout { Duration::MAX } else { MAX_DELAY };
 
@@ -65,6 +66,8 @@ async fn run_pending(mut pending: watch::Receiver<Vec<Command>>) {
                 background.spawn(running);
             }
         }
+
+        // Reap the commands that have ended.
         while background.try_join_next().is_some() {}
     }
 

@@ -120,7 +120,8 @@ pub(super) async fn run(
 
         // Commands may expect the VIPs to be assigned or removed already.
         let is_master = runner.report.state == State::Master;
-        if runner.inputs.holds_vips == is_master {
+        let addresses_match_state = runner.inputs.holds_vips == is_master;
+        if addresses_match_state {
             notifier.update(&runner.inputs.group, runner.report.state, runner.report.priority);
         }
 
@@ -287,7 +288,9 @@ impl Runner {
                 && let Some(received) = self.validate(&packet)
             {
                 let reply = router.receive(received, now());
-                if router.state() == (vrrp::State::Backup { master: Some(packet.source) }) {
+                let is_from_master =
+                    router.state() == vrrp::State::Backup { master: Some(packet.source) };
+                if is_from_master {
                     self.master_priority = Some(received.priority);
                 }
                 self.apply(router, sockets, reply);
@@ -436,9 +439,9 @@ impl Runner {
         let own = self.inputs.group.advertisement();
 
         // keepalived sends no password under `vrrp_strict`, whatever its file says, and discards ours.
-        let lacks_password = own.password.is_some() != other.password.is_some();
+        let only_one_has_password = own.password.is_some() != other.password.is_some();
         if let Some(mismatch) = Mismatch::between(&own, other) {
-            let is_tolerated = mismatch == Mismatch::Password && lacks_password;
+            let is_tolerated = mismatch == Mismatch::Password && only_one_has_password;
             if mismatch.is_fatal() && !is_tolerated {
                 self.warn(format!("{source} {mismatch}"));
                 return None;
@@ -449,7 +452,7 @@ impl Runner {
         // A different address list is tolerated, so compare the other settings without it.
         let with_same_list = Advertisement { addresses: other.addresses.clone(), ..own };
         let mismatch = Mismatch::between(&with_same_list, other);
-        if lacks_password {
+        if only_one_has_password {
             self.warn(format!(
                 "{source} has a different password, and one of the two is empty, so priorities do \
                  not apply; set the same one"

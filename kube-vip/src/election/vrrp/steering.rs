@@ -92,11 +92,14 @@ impl Steering {
     pub(super) fn take_resignation(&mut self, group: &Group, now: Duration) -> bool {
         let Some(pending) = &mut self.pending else { return false };
 
-        let mut due = pending.since;
-        if group.preempt_delay == Some(Duration::ZERO) {
-            due += PREEMPTION_INTERVALS * group.interval;
+        let mut resign_at = pending.since;
+        let peers_preempt = group.preempt_delay == Some(Duration::ZERO);
+        if peers_preempt {
+            resign_at += PREEMPTION_INTERVALS * group.interval;
         }
-        if pending.order != Order::Yield || pending.has_resigned || now < due {
+
+        let is_yielding = pending.order == Order::Yield && !pending.has_resigned;
+        if !is_yielding || now < resign_at {
             return false;
         }
 

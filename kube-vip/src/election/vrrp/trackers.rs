@@ -97,27 +97,28 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         check.how.options.as_ref().is_some_and(|options| options.is_period_from_end);
     let mut prober = Prober::new(check);
 
-    let first = results.borrow().clone();
-    let mut threshold = first.map(|result| Threshold::new(result.is_ok(), fall, rise));
-    let mut could_run = true;
+    let inherited = results.borrow().clone();
+    let mut threshold = inherited.map(|result| Threshold::new(result.is_ok(), fall, rise));
+    let mut last_could_run = true;
     loop {
         let started = Instant::now();
         let result = match prober.probe().await {
             Outcome::Passed => Some(Ok(())),
             Outcome::CouldNotRun(error) if threshold.is_some() => {
-                if could_run {
+                if last_could_run {
                     warn!(name, %error, "tracked check could not run; keeping its last result");
                 }
                 None
             }
             Outcome::Failed { error, .. } | Outcome::CouldNotRun(error) => Some(Err(error)),
         };
-        could_run = result.is_some();
+        last_could_run = result.is_some();
 
         let mut period = check.how.period;
         if let Some(result) = result {
             let has_passed = result.is_ok();
-            if record(&mut threshold, &result, &check.how) {
+            let has_changed = record(&mut threshold, has_passed, &check.how);
+            if has_changed {
                 publish(name, result, results);
             }
 
@@ -130,13 +131,8 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
     }
 }
 
-/// Counts `result` towards the `threshold`, and returns whether it is the first or changes the check's state.
-fn record(
-    threshold: &mut Option<Threshold>,
-    result: &Result<(), String>,
-    how: &HealthCheck,
-) -> bool {
-    let has_passed = result.is_ok();
+/// Counts a result towards the `threshold`, and returns whether it is the first or changes the check's state.
+fn record(threshold: &mut Option<Threshold>, has_passed: bool, how: &HealthCheck) -> bool {
     let has_changed = match threshold {
         Some(threshold) => threshold.record(has_passed).is_some(),
         None => true,

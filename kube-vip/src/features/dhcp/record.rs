@@ -154,7 +154,8 @@ mod tests {
     fn an_outdated_record_keeps_its_address_unless_the_end_was_recorded() {
         let text = r#"{"serial":3,"namespace":"shop","hostname":"web","link":"vip-1","mac":"00:00:6c:01:02:03",
             "iaid":1,"address":"10.0.0.7","server":["CgAAAQ==","02:00:00:00:00:01"],"time":1,"timers":[20,52,60]}"#;
-        let (overdue, now) = (Record::parse(text).unwrap(), Duration::from_secs(100));
+        let overdue = Record::parse(text).unwrap();
+        let now = Duration::from_secs(100);
         assert_eq!(overdue.binding(true).address, Some(overdue.address));
         let unconfirmed = Lease::unconfirmed(overdue.address, Duration::from_secs(140));
         assert_eq!(overdue.resume(true, now), unconfirmed);

@@ -21,9 +21,9 @@ pub(super) struct Renewals(BTreeMap<(u32, bool), Schedule>);
 struct Schedule {
     next_turn: Duration,
     /// The earliest time for all clients to renew again.
-    next_round: Duration,
+    next_renew_all: Duration,
     /// Some clients fail while others do not.
-    is_divided: bool,
+    has_mixed_results: bool,
 }
 
 impl Renewals {
@@ -58,11 +58,12 @@ impl Schedule {
 
     /// The number of clients to renew now: all when some but not all have begun to fail, and otherwise one per turn.
     fn due(&mut self, clients: usize, failing: usize, now: Duration) -> usize {
-        let was_divided = self.is_divided;
-        self.is_divided = failing > 0 && failing < clients;
+        let had_mixed_results = self.has_mixed_results;
+        self.has_mixed_results = failing > 0 && failing < clients;
 
-        if self.is_divided && !was_divided && self.next_round <= now {
-            self.next_round = now + TURN + PAUSE_PER_CLIENT * clients as u32;
+        let have_results_diverged = self.has_mixed_results && !had_mixed_results;
+        if have_results_diverged && self.next_renew_all <= now {
+            self.next_renew_all = now + TURN + PAUSE_PER_CLIENT * clients as u32;
             clients
         } else if self.next_turn <= now {
             self.next_turn = now + TURN;

@@ -43,7 +43,7 @@ pub(super) struct Runner {
     releases: VecDeque<(u32, Vec<u8>)>,
     sender: Option<PacketSocket>,
     listener: Option<Listener>,
-    next_message: Duration,
+    next_message_at: Duration,
 }
 
 impl Runner {
@@ -69,7 +69,7 @@ impl Runner {
             releases: VecDeque::new(),
             sender: None,
             listener: None,
-            next_message: Duration::ZERO,
+            next_message_at: Duration::ZERO,
         };
         runner.assign();
 
@@ -191,9 +191,10 @@ impl Runner {
     /// Sends due messages, updates the records, and returns the next wake-up time.
     fn step(&mut self, now: Duration) -> Duration {
         self.renewals.advance(&mut self.sessions, now);
-        while self.next_message <= now && self.send_next(now) {}
+        while self.next_message_at <= now && self.send_next(now) {}
 
-        let mut due = if self.releases.is_empty() { now + MAX_SLEEP } else { self.next_message };
+        let mut wake_at =
+            if self.releases.is_empty() { now + MAX_SLEEP } else { self.next_message_at };
         let window = Window::of(&self.sessions, now);
         for (key, session) in &mut self.sessions {
             session.client.expire(now);
@@ -209,24 +210,29 @@ impl Runner {
             let client_due = session.client.due();
             // A client that is due but may not send is left out, or the task would spin.
             if now < client_due || (window.admits(session) && may_send(&self.inputs, session)) {
-                due = due.min(client_due.max(self.next_message));
+                wake_at = wake_at.min(client_due.max(self.next_message_at));
             }
         }
         self.records.forget_unshared(|key| self.sessions.contains_key(key));
 
+        self.close_idle_listener(now);
+        wake_at
+    }
+
+    /// Closes the listener unless a client awaits a reply or is about to send.
+    fn close_idle_listener(&mut self, now: Duration) {
         let needs_listener = self.sessions.values().any(|Session { client, .. }| {
             client.transaction().is_some() || client.due() < now + MAX_SLEEP
         });
         if !needs_listener {
             self.listener = None;
         }
-        due
     }
 
     /// Sends one queued release, or else the packet of the most urgent client. Returns false if nothing was due.
     fn send_next(&mut self, now: Duration) -> bool {
         if let Some((interface, frame)) = self.releases.pop_front() {
-            self.next_message = now + MESSAGE_INTERVAL;
+            self.next_message_at = now + MESSAGE_INTERVAL;
             self.send(interface, &frame);
             return true;
         }
@@ -242,7 +248,7 @@ impl Runner {
         let transmit = session.client.poll(now);
         session.sent_at = Some(now);
         if let Some(Transmit::Message(_)) = transmit {
-            self.next_message = now + MESSAGE_INTERVAL;
+            self.next_message_at = now + MESSAGE_INTERVAL;
         }
 
         if let Some(frame) = transmit.and_then(|transmit| session.encode(&transmit)) {

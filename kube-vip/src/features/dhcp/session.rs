@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 use super::Inputs;
 use super::record::Record;
-use super::socket::Frame;
+use super::socket::{Frame, RawReply};
 use crate::config::{Config, DhcpClient};
 use crate::linux::frames;
 use crate::plan::Attachment;
@@ -136,10 +136,13 @@ impl Session {
             return self.client.conflict(address, now);
         }
 
-        let Some((payload, Mac(sender), ipv6)) = frame.reply else { return false };
+        let Some(RawReply { payload, sender: Mac(sender), ipv6 }) = frame.reply else {
+            return false;
+        };
         let Some(transaction) = self.client.transaction() else { return false };
-        if ipv6 != self.settings.identity.ipv6 || transaction_id(payload, ipv6) != Some(transaction)
-        {
+        let is_for_this_client = ipv6 == self.settings.identity.ipv6
+            && transaction_id(payload, ipv6) == Some(transaction);
+        if !is_for_this_client {
             return false;
         }
 
@@ -222,13 +225,10 @@ impl Session {
     /// The reason and text of an event, once for each kind of error.
     pub(super) fn take_event(&mut self) -> Option<(&'static str, String)> {
         let error = self.client.take_error()?;
+        let had_invalid_reply = matches!(self.error, Some(Error::Malformed(_) | Error::Status(_)));
         let reason = match error {
             // Keep the earlier error: invalid replies caused this timeout.
-            Error::Timeout
-                if matches!(self.error, Some(Error::Malformed(_) | Error::Status(_))) =>
-            {
-                return None;
-            }
+            Error::Timeout if had_invalid_reply => return None,
             Error::Timeout => "DHCPTimeout",
             Error::GaveUp(_) => "DHCPFailed",
             Error::Expired(_) => "DHCPLeaseExpired",

@@ -48,12 +48,19 @@ const FILTER: [SockFilter; 19] = {
 /// The parts of a frame that concern a DHCP client. An ARP request is both a claim and a query.
 #[derive(Debug, Default)]
 pub(crate) struct Frame<'a> {
-    /// A DHCP message, its sender, and whether it is DHCPv6.
-    pub(super) reply: Option<(&'a [u8], Mac, bool)>,
+    pub(super) reply: Option<RawReply<'a>>,
     /// An address that the sender uses, and the sender's MAC address.
     pub(super) claim: Option<(IpAddr, Mac)>,
     /// The target of an ARP request or neighbour solicitation.
     pub(super) query: Option<IpAddr>,
+}
+
+/// A DHCP message that is not decoded yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RawReply<'a> {
+    pub(super) payload: &'a [u8],
+    pub(super) sender: Mac,
+    pub(super) ipv6: bool,
 }
 
 /// Extracts what concerns DHCP clients from an Ethernet frame. UDP checksums are not verified, because virtual links
@@ -99,12 +106,12 @@ pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
 }
 
 /// `offset` is that of the UDP header.
-fn udp_reply(frame: &[u8], offset: usize, ipv6: bool) -> Option<(&[u8], Mac, bool)> {
+fn udp_reply(frame: &[u8], offset: usize, ipv6: bool) -> Option<RawReply<'_>> {
     let length = usize::from(u16::from_be_bytes(bytes_at(frame, offset + 4)?));
     let end = frame.len().min(offset + length);
     let payload = frame.get(offset + 8..end)?;
     let sender = Mac(bytes_at(frame, 6)?);
-    Some((payload, sender, ipv6))
+    Some(RawReply { payload, sender, ipv6 })
 }
 
 fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {

@@ -83,14 +83,15 @@ pub(super) async fn run(
 
         if let Some(demand) = &demand
             && claimer.would_change(&entries, demand, &idle)
-            && let Err(cause) =
-                store.update(|latest| claimer.update_claims(latest, demand, &idle)).await
         {
-            error = Some(format!("cannot claim source ports: {cause}"));
-            // The Nodes may be stale too, so an outage must not count towards removing a claim.
-            claimer.unknown_since.clear();
-            sleep(RETRY).await;
-            continue;
+            let result = store.update(|latest| claimer.update_claims(latest, demand, &idle)).await;
+            if let Err(cause) = result {
+                error = Some(format!("cannot claim source ports: {cause}"));
+                // The Nodes may be stale too, so an outage must not count towards removing a claim.
+                claimer.unknown_since.clear();
+                sleep(RETRY).await;
+                continue;
+            }
         }
 
         tokio::select! {
@@ -161,8 +162,9 @@ impl Claimer {
 
         for (vip, used) in installed {
             let Some(active) = own.active.get_mut(vip) else { continue };
-            // Without an installed block there is nothing to fall back on; without a new one, nothing to postpone.
-            if active.is_disjoint(used) || active.is_subset(used) {
+            let has_fallback = !active.is_disjoint(used);
+            let has_new_blocks = !active.is_subset(used);
+            if !has_fallback || !has_new_blocks {
                 continue;
             }
 
@@ -190,8 +192,10 @@ impl Claimer {
     ) -> BTreeMap<IpAddr, Blocks> {
         let own = self.last.get(&self.key).and_then(|text| record::parse(text));
         let mut draining = own.map(|(_, claim)| claim.draining).unwrap_or_default();
-        draining
-            .retain(|vip, blocks| installed.get(vip).is_none_or(|used| used.is_disjoint(blocks)));
+        draining.retain(|vip, blocks| {
+            let is_installed = installed.get(vip).is_some_and(|used| !used.is_disjoint(blocks));
+            !is_installed
+        });
         if draining.is_empty() {
             return draining;
         }
@@ -215,6 +219,7 @@ impl Claimer {
         let own = entries.remove(&self.key).and_then(|text| record::parse(&text));
         let (_, own) = own.unwrap_or_default();
 
+        // Drop the records of nodes that are gone, and collect the claims of the others.
         let mut others = Vec::new();
         entries.retain(|_, text| {
             let Some((node, claim)) = record::parse(text) else { return true };
@@ -237,7 +242,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_additional_port_blocks_wait_for_the_owner() {
-        let (mut claimer, vip) = (Claimer::default(), IpAddr::from([192, 0, 2, 1]));
+        let mut claimer = Claimer::default();
+        let vip = IpAddr::from([192, 0, 2, 1]);
         let mut usable = |installed: Blocks| {
             let mut own =
                 PortClaim { active: [(vip, [4, 5].into())].into(), ..PortClaim::default() };

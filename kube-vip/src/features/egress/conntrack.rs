@@ -28,8 +28,8 @@ pub(super) fn flush((old, old_policy): (Nat, Policy), new: &Nat, policy: &Policy
     tokio::task::spawn_blocking(move || {
         let is_outdated = |connection: &Connection| {
             is_revoked(connection, &old, &new)
-                || is_early(connection, &new)
-                || has_wrong_port(connection, &old, [&old_policy, &policy])
+                || predates_rule(connection, &new)
+                || has_wrong_port(connection, &old, &old_policy, &policy)
         };
         match Filter::open().and_then(|filter| filter.delete_connections(is_outdated)) {
             Ok(count) => debug!(count, "deleted conntrack entries for egress"),
@@ -49,9 +49,8 @@ fn is_revoked(connection: &Connection, old: &Nat, new: &Nat) -> bool {
     old_user.is_some() && old_user != new_user
 }
 
-/// Whether the Pod of a UDP flow has gained or lost the right to keep its source port. `policies` are the old and the
-/// new one.
-fn has_wrong_port(connection: &Connection, nat: &Nat, policies: [&Policy; 2]) -> bool {
+/// Whether the Pod of a UDP flow has gained or lost the right to keep its source port.
+fn has_wrong_port(connection: &Connection, nat: &Nat, old: &Policy, new: &Policy) -> bool {
     let Connection { addresses: [source, .., translated], protocol, client_port, .. } = *connection;
     let Some(pod) = nat.pods.get(&source) else { return false };
     if protocol != Protocol::Udp as u8 {
@@ -59,15 +58,19 @@ fn has_wrong_port(connection: &Connection, nat: &Nat, policies: [&Policy; 2]) ->
     }
 
     pod.rules.iter().any(|rule| {
-        let [kept_port, keeps_port] = policies.map(|policy| {
-            policy.ports.get(&rule.vip).is_some_and(|ports| ports.keeps(source, client_port))
-        });
-        kept_port != keeps_port && [rule.vip, source].contains(&translated)
+        let kept_port = keeps_port(old, rule.vip, source, client_port);
+        let has_changed = kept_port != keeps_port(new, rule.vip, source, client_port);
+        has_changed && (translated == rule.vip || translated == source)
     })
 }
 
+/// Whether the flows from this `port` of a `pod` keep it as their source port behind `vip`.
+fn keeps_port(policy: &Policy, vip: IpAddr, pod: IpAddr, port: u16) -> bool {
+    policy.ports.get(&vip).is_some_and(|ports| ports.keeps(pod, port))
+}
+
 /// Whether the connection began before the rule that selects it, and can still change its source address.
-fn is_early(connection: &Connection, nat: &Nat) -> bool {
+fn predates_rule(connection: &Connection, nat: &Nat) -> bool {
     let Connection { addresses: [source, .., translated], protocol, server, is_replied, .. } =
         *connection;
     let can_change_source = protocol == Protocol::Udp as u8 || !is_replied;

@@ -21,7 +21,7 @@ use crate::features::interface::{Applied, Cleanup, Feature, Startup};
 use crate::plan::egress::policy::{Policy, Strict};
 use crate::sources::links::Links;
 use crate::status::{Code, Condition, Status, Style};
-use crate::view::{EgressPods, EgressPorts, View};
+use crate::view::{Blocks, EgressPods, EgressPorts, View};
 
 const PORTS_PER_BLOCK: usize = 256;
 
@@ -133,18 +133,19 @@ impl Feature for EgressFeature {
             }
 
             for vip in &service.vips {
-                let pods = plan.nat.pods.iter().filter(|(_, pod)| {
-                    pod.rules.iter().any(|rule| rule.name == *name && rule.vip == *vip)
-                });
+                let mut pods = Vec::new();
+                for (address, pod) in &plan.nat.pods {
+                    if pod.rules.iter().any(|rule| rule.name == *name && rule.vip == *vip) {
+                        pods.push(*address);
+                    }
+                }
+                let block_count = plan.nat.blocks.get(vip).map_or(0, Blocks::len);
+
                 status.egress.push(EgressStatus {
                     service: name.to_string(),
                     address: *vip,
-                    pods: pods.map(|(address, _)| *address).collect(),
-                    ports: plan
-                        .nat
-                        .blocks
-                        .get(vip)
-                        .map_or(0, |blocks| blocks.len() * PORTS_PER_BLOCK),
+                    pods,
+                    ports: block_count * PORTS_PER_BLOCK,
                     error: error.clone(),
                 });
             }

@@ -34,6 +34,14 @@ const MIN_LENGTH: [u8; 2] = 1000_u16.to_be_bytes();
 
 const PROTOCOL: Expression<'_> = Load(Meta::Transport, One);
 
+/// The replies that this table relays for an IP family.
+#[derive(Clone, Copy, PartialEq)]
+enum Scope {
+    AllReplies,
+    /// Only large IPv4 packets that are no fragments and lack the DF bit.
+    LargeReplies,
+}
+
 /// Writes the rules for both IP families. A family without `dup` has all its replies relayed here; IPv4 with it, only
 /// the large ones.
 pub(super) fn write(
@@ -51,36 +59,45 @@ pub(super) fn write(
         );
     }
 
-    for (v4, relays_all) in [(true, !has_dup.ipv4), (false, !has_dup.ipv6)] {
-        if !v4 && !relays_all {
-            continue;
-        }
+    out.v4 = true;
+    let ipv4_scope = if has_dup.ipv4 { Scope::LargeReplies } else { Scope::AllReplies };
+    write_family(out, relays, policy, ipv4_scope);
 
-        out.v4 = v4;
-        let family_chain = select_packets(out, relays_all);
-        for (vip, relay) in relays {
-            if vip.is_ipv4() == v4
-                && !relay.nodes.is_empty()
-                && let Some(fixed) = policy.ports.get(vip)
-            {
-                let chain = &chain_name("vip", *vip);
-                out.add(family_chain, &[out.destination(), equals(&octets(*vip)), Do(Goto(chain))]);
-                copy_portless(out, *vip, relay, policy);
-                classify(out, *vip, relay, fixed, relays_all);
-            }
-        }
+    if !has_dup.ipv6 {
+        out.v4 = false;
+        write_family(out, relays, policy, Scope::AllReplies);
     }
 }
 
-/// Adds the entry rule for the writer's family, and returns the chain that it leads to. Unless `relays_all`, it selects
-/// only large IPv4 packets that are no fragments and lack the DF bit.
-fn select_packets(out: &mut Writer<'_>, relays_all: bool) -> &'static str {
+/// Writes the rules for the VIPs of the writer's family.
+fn write_family(
+    out: &mut Writer<'_>,
+    relays: &BTreeMap<IpAddr, Relay>,
+    policy: &Policy,
+    scope: Scope,
+) {
+    let family_chain = select_packets(out, scope);
+    for (vip, relay) in relays {
+        if vip.is_ipv4() != out.v4 || relay.nodes.is_empty() {
+            continue;
+        }
+        let Some(fixed) = policy.ports.get(vip) else { continue };
+
+        let chain = &chain_name("vip", *vip);
+        out.add(family_chain, &[out.destination(), equals(&octets(*vip)), Do(Goto(chain))]);
+        copy_portless(out, *vip, relay, policy);
+        classify(out, *vip, relay, fixed, scope);
+    }
+}
+
+/// Adds the entry rule for the writer's family, and returns the chain that it leads to.
+fn select_packets(out: &mut Writer<'_>, scope: Scope) -> &'static str {
     let (chain, ethertype) =
         if out.v4 { ("ipv4", libc::ETH_P_IP) } else { ("ipv6", libc::ETH_P_IPV6) };
     let ethertype = (ethertype as u16).to_be_bytes();
 
     let mut rule = vec![Load(Meta::Protocol, One), equals(&ethertype)];
-    if !relays_all {
+    if scope == Scope::LargeReplies {
         // The IPv4 header has its total length at offset 2, and its flags and fragment offset at 6.
         let is_whole = [header(6, 2), equals(&[0; 2])];
         let is_large = [header(2, 2), Compare(One, AtLeast, &MIN_LENGTH)];
@@ -91,15 +108,10 @@ fn select_packets(out: &mut Writer<'_>, relays_all: bool) -> &'static str {
     chain
 }
 
-/// Writes the chains that forward a VIP's packets to the node that owns their port or echo ID. With `relays_all`, they
+/// Writes the chains that forward a VIP's packets to the node that owns their port or echo ID. For all replies, they
 /// cover every protocol with ports and ICMP errors too; otherwise only UDP and echo replies.
-fn classify(
-    out: &mut Writer<'_>,
-    vip: IpAddr,
-    relay: &Relay,
-    fixed: &FixedPorts,
-    relays_all: bool,
-) {
+fn classify(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts, scope: Scope) {
+    let relays_all = scope == Scope::AllReplies;
     let [chain, ports, echo, errors] =
         &["vip", "ports", "echo", "errors"].map(|kind| chain_name(kind, vip));
 
@@ -110,8 +122,8 @@ fn classify(
         }
     }
     for (first, last) in &fixed.kept {
-        let own = [first.to_be_bytes(), last.to_be_bytes()];
-        out.join(ports, &[&port_within(DESTINATION_PORT, &own), &[Do(Accept)]]);
+        let range = [first.to_be_bytes(), last.to_be_bytes()];
+        out.join(ports, &[&port_within(DESTINATION_PORT, &range), &[Do(Accept)]]);
     }
     by_port(out, ports, relay, fixed);
 

@@ -114,7 +114,8 @@ impl Egress {
         let is_current = is_up_to_date(self.nat.as_ref(), &plan.nat, policy)
             && is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
             && self.strict == strict;
-        if !is_current || (is_audit && !plan.nat.cluster.is_empty()) {
+        let needs_audit = is_audit && !plan.nat.cluster.is_empty();
+        if !is_current || needs_audit {
             let result = self.write(plan, policy, strict);
             self.error = result.err().map(|error| {
                 format!(
@@ -154,16 +155,15 @@ impl Egress {
             return Ok(());
         }
 
-        if !is_up_to_date(self.nat.as_ref(), &plan.nat, policy) || self.nat_tables.are_lost(filter)
-        {
+        let is_nat_current = is_up_to_date(self.nat.as_ref(), &plan.nat, policy);
+        if !is_nat_current || self.nat_tables.are_lost(filter) {
             self.nat_tables.write(filter, |out| nat::write(out, &plan.nat, policy))?;
             let old = self.nat.replace((plan.nat.clone(), policy.clone()));
             conntrack::flush(old.unwrap_or_default(), &plan.nat, policy);
         }
 
-        if !is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
-            || self.relay_tables.are_lost(filter)
-        {
+        let are_relays_current = is_up_to_date(self.relays.as_ref(), &plan.relays, policy);
+        if !are_relays_current || self.relay_tables.are_lost(filter) {
             self.write_relays(filter, &plan.relays, policy)?;
             self.relays = Some((plan.relays.clone(), policy.clone()));
         }

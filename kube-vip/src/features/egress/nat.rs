@@ -103,16 +103,16 @@ fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
     for (port, kind) in &ports.listed {
         let (ListedPort::Balanced(pod) | ListedPort::Tracked(pod)) = *kind else { continue };
         let pod = &octets(pod);
-        let port = &[port.to_be_bytes(); 2];
-        let matches =
-            &[&[out.source(), equals(pod)][..], &IS_UDP, &port_within(SOURCE_PORT, port)].concat();
+        let only_port = &[port.to_be_bytes(); 2];
+        let is_from_pod = [out.source(), equals(pod)];
+        let matches = &[&is_from_pod[..], &IS_UDP, &port_within(SOURCE_PORT, only_port)].concat();
 
         if matches!(kind, ListedPort::Tracked(_)) {
-            out.join(chain, &[matches, &source_nat(v4, address, port)]);
+            out.join(chain, &[matches, &source_nat(v4, address, only_port)]);
         } else {
             // Translating the Pod to itself only forestalls masquerading.
             let set_mark = [Put(One, &REWRITTEN), SetConnectionMark(One)];
-            out.join(chain, &[matches, &set_mark, &source_nat(v4, pod, port)]);
+            out.join(chain, &[matches, &set_mark, &source_nat(v4, pod, only_port)]);
             rewrite_source(out, matches, address);
         }
     }

@@ -140,6 +140,14 @@ pub(super) fn by_port(out: &mut Writer<'_>, chain: &str, relay: &Relay, fixed: &
     }
 }
 
+/// Where an ICMP error has the fields of the packet that it quotes. Offsets count from the ICMP header.
+struct QuoteLayout<'a> {
+    /// Matches the errors with this layout.
+    condition: &'a [Expression<'a>],
+    protocol_offset: u32,
+    transport_offset: u32,
+}
+
 /// Relays an ICMP error by the source port or echo ID of the packet that it quotes. An error quotes the packet's
 /// headers from its eighth byte (RFC 792, RFC 4443 §3).
 pub(super) fn by_quoted_port(
@@ -155,28 +163,42 @@ pub(super) fn by_quoted_port(
 
     let has_no_options = [transport(QUOTE, 1), equals(&[IPV4_WITHOUT_OPTIONS])];
     let is_fragment = [transport(QUOTE + 6, 1), equals(&[FRAGMENT_HEADER])];
-    // The condition of each layout, with the offsets of the protocol number and the transport header.
-    let layouts: &[(&[Expression<'_>], u32, u32)] = if out.v4 {
-        &[(&has_no_options, QUOTE + 9, QUOTE + 20)]
+    let layouts: &[QuoteLayout<'_>] = if out.v4 {
+        &[QuoteLayout {
+            condition: &has_no_options,
+            protocol_offset: QUOTE + 9,
+            transport_offset: QUOTE + 20,
+        }]
     } else {
-        &[(&[], QUOTE + 6, QUOTE + 40), (&is_fragment, QUOTE + 40, QUOTE + 48)]
+        &[
+            QuoteLayout {
+                condition: &[],
+                protocol_offset: QUOTE + 6,
+                transport_offset: QUOTE + 40,
+            },
+            QuoteLayout {
+                condition: &is_fragment,
+                protocol_offset: QUOTE + 40,
+                transport_offset: QUOTE + 48,
+            },
+        ]
     };
 
-    for &(condition, protocol, start) in layouts {
-        let source_ports = WITH_PORTS.map(|number| (number, start));
-        let echo_id = (icmp.protocol, start + ECHO_ID);
+    for layout in layouts {
+        let source_ports = WITH_PORTS.map(|protocol| (protocol, layout.transport_offset));
+        let echo_id = (icmp.protocol, layout.transport_offset + ECHO_ID);
 
-        for (number, offset) in source_ports.into_iter().chain([echo_id]) {
-            let target = &format!("{chain}-{offset}");
+        for (protocol, port_offset) in source_ports.into_iter().chain([echo_id]) {
+            let target = &format!("{chain}-{port_offset}");
             if out.declare(target) {
-                by_block(out, target, offset, relay);
-                to_node(out, target, &port_within(offset, &FIXED_PORTS), fixed.holder);
+                by_block(out, target, port_offset, relay);
+                to_node(out, target, &port_within(port_offset, &FIXED_PORTS), fixed.holder);
                 to_node(out, target, &[], None);
             }
-            out.join(
-                chain,
-                &[condition, &[transport(protocol, 1), equals(&[number]), Do(Goto(target))]],
-            );
+
+            let protocol = [protocol];
+            let has_protocol = [transport(layout.protocol_offset, 1), equals(&protocol)];
+            out.join(chain, &[layout.condition, &has_protocol, &[Do(Goto(target))]]);
         }
     }
 }

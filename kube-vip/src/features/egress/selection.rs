@@ -18,7 +18,7 @@ pub(super) fn skip_cluster(out: &mut Writer<'_>, chain: &str, networks: &[IpNet]
     out.add(chain, &[Do(Verdict::Jump(CLUSTER))]);
 }
 
-/// Gives `verdict` to a later user of the Pod's address.
+/// Gives `verdict` to frames from another MAC address than the Pod's `mac`: their sender has reused its IP address.
 pub(super) fn match_other_mac(
     out: &mut Writer<'_>,
     chain: &str,

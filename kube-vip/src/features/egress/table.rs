@@ -94,9 +94,7 @@ impl Tables {
                 if exists {
                     batch.delete_table(table);
                 }
-                batch.add_table(table, false);
-                batch.add_chain(table, ENTRY, Some(self.hook));
-                expiry::add_set(&mut batch, table);
+                add_empty_table(&mut batch, table, self.hook);
             }
             expiry::refresh(&mut batch, table, self.lifetime);
             for chain in &old_chains {
@@ -108,7 +106,6 @@ impl Tables {
             rules(&mut writer);
             let Writer { mut batch, chains, .. } = writer;
 
-            // Without rules, the prepared batch is discarded, and only an existing table is deleted.
             if !chains.is_empty() {
                 for chain in old_chains.difference(&chains) {
                     batch.delete_chain(table, chain);
@@ -116,6 +113,7 @@ impl Tables {
                 filter.change(batch)?;
                 *written_chains = Some(chains);
             } else if exists {
+                // Without rules, the prepared batch is discarded.
                 let mut batch = Batch::new();
                 batch.delete_table(table);
                 filter.change(batch)?;
@@ -123,6 +121,13 @@ impl Tables {
         }
         Ok(())
     }
+}
+
+/// Adds a table with only its base chain and its expiry set.
+fn add_empty_table(batch: &mut Batch, table: Table<'_>, hook: Hook<'_>) {
+    batch.add_table(table, false);
+    batch.add_chain(table, ENTRY, Some(hook));
+    expiry::add_set(batch, table);
 }
 
 /// Replaces a table at the ingress of `devices`, or deletes it if there are none.
@@ -135,12 +140,14 @@ pub(super) fn write_ingress(
     let table = Table { family: Family::Device, name };
     let mut writer =
         Writer { batch: Batch::new(), table, chains: BTreeSet::new(), v4: true, has_dup: false };
-    if filter.has(table).unwrap_or(false) {
-        writer.batch.delete_table(table);
-    } else if devices.is_empty() {
+    let exists = filter.has(table).unwrap_or(false);
+    if !exists && devices.is_empty() {
         return Ok(());
     }
 
+    if exists {
+        writer.batch.delete_table(table);
+    }
     if !devices.is_empty() {
         let devices: Vec<&str> = devices.iter().map(String::as_str).collect();
         writer.batch.add_table(table, false);

@@ -81,7 +81,8 @@ impl Requester {
             self.reported.retain(|name| stranded.contains_key(name));
             for (name, uid) in &stranded {
                 // A refused request is repeated only at the slowest rate.
-                if delay == MAX_RETRY || !self.reported.contains(name) {
+                let was_refused = self.reported.contains(name);
+                if !was_refused || delay == MAX_RETRY {
                     self.request(name, uid).await;
                 }
             }
@@ -108,7 +109,8 @@ impl Requester {
             Ok(false) => return,
             Ok(true) => info!(service = %name, "{}", event.note),
             Err(error @ FollowError::Request(_)) => {
-                return info!(service = %name, "{error}; retrying");
+                info!(service = %name, "{error}; retrying");
+                return;
             }
             Err(error) => {
                 let is_first_refusal = self.reported.insert(name.clone());

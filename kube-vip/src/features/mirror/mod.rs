@@ -28,6 +28,14 @@ pub(super) const REGISTRATION: Registration = register::<MirrorFilters>("mirror"
 const NODE: u16 = 0x6b6;
 const NODE_WITH_QDISC: u16 = 0x6b7;
 
+#[derive(Clone, Copy, PartialEq)]
+enum Direction {
+    Ingress,
+    Egress,
+}
+
+const DIRECTIONS: [Direction; 2] = [Direction::Ingress, Direction::Egress];
+
 /// The mirror filters of one instance.
 pub struct MirrorFilters {
     priority: u16,
@@ -72,7 +80,7 @@ impl MirrorFilters {
 
     fn is_lost(&self) -> bool {
         let Some(Mirror { source, .. }) = self.installed else { return false };
-        self.find(source, true).is_none() || self.find(source, false).is_none()
+        DIRECTIONS.into_iter().any(|direction| self.find(source, direction).is_none())
     }
 
     async fn replace(&self, stale: BTreeSet<u32>, wanted: Option<Mirror>) -> Result<()> {
@@ -87,11 +95,12 @@ impl MirrorFilters {
     pub async fn remove(&self, interfaces: BTreeSet<u32>) -> Result<bool> {
         let mut found = false;
         for index in interfaces {
-            for ingress in [true, false] {
-                let Some(node) = self.find(index, ingress) else { continue };
-                let message = DelTrafficFilter(self.message(index, ingress));
+            for direction in DIRECTIONS {
+                let Some(node) = self.find(index, direction) else { continue };
+                let message = DelTrafficFilter(self.message(index, direction));
                 Requests::open()?.change("delete a mirror filter", message, 0).await?;
-                if node == NODE_WITH_QDISC {
+                let is_qdisc_ours = node == NODE_WITH_QDISC;
+                if is_qdisc_ours {
                     delete_clsact(index).await?;
                 }
                 found = true;
@@ -111,14 +120,14 @@ impl MirrorFilters {
         let is_qdisc_ours = add_clsact(&requests, source).await?;
         let node = if is_qdisc_ours { NODE_WITH_QDISC } else { NODE };
 
-        for ingress in [true, false] {
+        for direction in DIRECTIONS {
             // An ingress qdisc lists its filters for both directions.
             ensure!(
-                self.find(source, ingress).is_none(),
+                self.find(source, direction).is_none(),
                 "an ingress qdisc prevents mirroring outgoing traffic; delete it with `tc qdisc del`, and restart the agent"
             );
 
-            let mut filter = self.message(source, ingress);
+            let mut filter = self.message(source, direction);
             filter.header.handle.minor = node;
             filter.attributes =
                 vec![TcAttribute::Kind("u32".to_owned()), TcAttribute::Options(copy_all(target))];
@@ -131,16 +140,19 @@ impl MirrorFilters {
     }
 
     /// The node ID of the instance's filter.
-    fn find(&self, index: u32, ingress: bool) -> Option<u16> {
-        let filters = tc_filters::list(index, ingress).ok()?;
+    fn find(&self, index: u32, direction: Direction) -> Option<u16> {
+        let filters = tc_filters::list(index, direction == Direction::Ingress).ok()?;
         let own = filters.into_iter().filter(|filter| filter.priority == self.priority);
         let mut nodes = own.map(|filter| (filter.handle & 0xfff) as u16);
         nodes.find(|node| [NODE, NODE_WITH_QDISC].contains(node))
     }
 
-    fn message(&self, index: u32, ingress: bool) -> TcMessage {
+    fn message(&self, index: u32, direction: Direction) -> TcMessage {
         let mut message = TcMessage::with_index(index.cast_signed());
-        let minor = if ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
+        let minor = match direction {
+            Direction::Ingress => TcHandle::MIN_INGRESS,
+            Direction::Egress => TcHandle::MIN_EGRESS,
+        };
         message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
         message.header.info =
             TcHandle { major: self.priority, minor: (libc::ETH_P_ALL as u16).to_be() }.into();

@@ -100,8 +100,15 @@ impl Sublinks {
         let mut failed = Vec::new();
         for (name, (index, kind)) in &self.configured {
             let SublinkKind::Vlan(id, subnets) = kind else { continue };
-            let add = async { netlink::add_routes(&Requests::open()?, *index, *id, subnets).await };
-            if !subnets.is_empty() && add.await.is_err() {
+            if subnets.is_empty() {
+                continue;
+            }
+
+            let is_restored = match Requests::open() {
+                Ok(requests) => netlink::add_routes(&requests, *index, *id, subnets).await.is_ok(),
+                Err(_) => false,
+            };
+            if !is_restored {
                 failed.push(name.clone());
             }
         }

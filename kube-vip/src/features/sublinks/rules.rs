@@ -36,14 +36,14 @@ pub(super) fn ensure(instance: &str, groups: LinkGroups) -> Result<(), Netfilter
 
     let macvlan = groups.macvlan.to_ne_bytes();
     let vlan = groups.vlan.to_ne_bytes();
-    for (chain, device, group, icmp_type, verdict) in [
+    for (chain, group_field, group, icmp_type, verdict) in [
         ("input", Meta::InputGroup, &macvlan, Some(&ROUTER_ADVERTISEMENT), Verdict::Drop),
         ("input", Meta::InputGroup, &vlan, Some(&ROUTER_ADVERTISEMENT), Verdict::Drop),
         ("output", Meta::OutputGroup, &macvlan, Some(&NEIGHBOUR_SOLICITATION), Verdict::Accept),
         ("output", Meta::OutputGroup, &macvlan, Some(&NEIGHBOUR_ADVERTISEMENT), Verdict::Accept),
         ("output", Meta::OutputGroup, &macvlan, None, Verdict::Drop),
     ] {
-        let mut rule = vec![Load(device, Register::One), equals(group)];
+        let mut rule = vec![Load(group_field, Register::One), equals(group)];
         if let Some(icmp_type) = icmp_type {
             rule.extend([
                 Load(Meta::Transport, Register::One),

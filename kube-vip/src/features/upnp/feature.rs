@@ -122,7 +122,8 @@ fn add_mappings(status: &mut Status, address: IpAddr, report: Report) {
     }
 }
 
-/// Shows `ports` each configuration first, while the VIPs of deleted Services are still held.
+/// Passes each new configuration to `ports` before the agent gets it. The mappings of deleted Services are thus closed
+/// while their VIPs are still held.
 fn intercept(ports: Ports, startup: &mut Startup<'_>) {
     ports.0.requests.send_replace(requests(startup.config));
 

@@ -73,23 +73,25 @@ impl Mapper {
 
     /// Closes, opens and reports the VIP's ports, in a round after each change of the requests and whenever one is due.
     pub(super) async fn run(mut self) {
-        let mut all = self.shared.requests.subscribe();
+        let mut requests_by_vip = self.shared.requests.subscribe();
         let vip = self.vip;
         let no_requests = Requests::new();
 
         loop {
-            let requests = all.borrow().get(&vip).unwrap_or(&no_requests).clone();
+            let requests = requests_by_vip.borrow().get(&vip).unwrap_or(&no_requests).clone();
             self.mappings.retain(|port, _| requests.contains_key(port));
             self.refusals.retain(|port, _| requests.contains_key(port));
             self.close(&requests).await;
 
             let error =
                 if requests.is_empty() { None } else { self.map_ports(&requests).await.err() };
-            let due = if error.is_some() { self.note_failure() } else { self.note_success() };
+            let next_round_at =
+                if error.is_some() { self.note_failure() } else { self.note_success() };
             self.publish(&requests, error.as_ref());
 
-            let changed = all.wait_for(|all| *all.get(&vip).unwrap_or(&no_requests) != requests);
-            let _ = timeout_at(due, changed).await;
+            let changed = requests_by_vip
+                .wait_for(|latest| *latest.get(&vip).unwrap_or(&no_requests) != requests);
+            let _ = timeout_at(next_round_at, changed).await;
         }
     }
 
@@ -119,8 +121,8 @@ impl Mapper {
         let current = self.gateway.as_ref().map(Gateway::address);
         let mut outdated = records.of(self.vip);
         outdated.retain(|record| {
-            !requests.contains_key(&record.port())
-                || current.is_some_and(|address| address != record.gateway)
+            let is_on_former_gateway = current.is_some_and(|address| address != record.gateway);
+            !requests.contains_key(&record.port()) || is_on_former_gateway
         });
 
         for group in outdated.chunk_by(|one, next| one.gateway == next.gateway) {
@@ -181,7 +183,8 @@ impl Mapper {
         };
 
         let previous = self.gateway.replace(gateway.clone());
-        if previous.is_none_or(|previous| previous.address() != gateway.address()) {
+        let is_new = previous.is_none_or(|previous| previous.address() != gateway.address());
+        if is_new {
             self.mappings.clear();
             self.refusals.clear();
         }
@@ -290,12 +293,12 @@ impl Mapper {
     /// A port's state, given the `error` of the last round.
     fn state(&self, port: Port, error: Option<&Error>) -> State {
         let refusal = self.refusals.get(&port).map(|code| Error::Fault(*code));
-        match (error.or(refusal.as_ref()), self.mappings.get(&port)) {
-            (Some(Error::NoGateway | Error::Fault(FIREWALL_DISABLED)), None)
-                if self.vip.is_ipv6() =>
-            {
-                State::Unsupported
-            }
+        let error = error.or(refusal.as_ref());
+        let lacks_pinholes = self.vip.is_ipv6()
+            && matches!(error, Some(Error::NoGateway | Error::Fault(FIREWALL_DISABLED)));
+
+        match (error, self.mappings.get(&port)) {
+            (_, None) if lacks_pinholes => State::Unsupported,
             (Some(error), _) => State::Failed(error.to_string()),
             (None, Some(mapping)) => State::Mapped(mapping.added_at + mapping.forward.lease),
             // A port with neither a mapping nor an error has found no room among the records.

@@ -250,6 +250,7 @@ impl Shared {
                 continue;
             }
             for (port, (service, state)) in &report.ports {
+                // A Service is listed even if none of its ports is mapped.
                 let address = external.entry(service.clone()).or_default();
                 let mapped = ports.entry(service.clone()).or_default();
                 if matches!(state, State::Mapped(_)) {

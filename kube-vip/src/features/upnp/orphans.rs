@@ -57,9 +57,9 @@ struct Schedule {
 }
 
 impl Schedule {
-    fn note_check(&mut self, is_open: bool) {
+    fn note_check(&mut self, needs_address: bool) {
         self.check_at = Instant::now() + CHECK_INTERVAL;
-        if is_open && self.retained_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
+        if needs_address && self.retained_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
             self.retained_at = Some(Instant::now());
         }
     }
@@ -92,14 +92,15 @@ pub(super) async fn run(shared: Arc<Shared>) {
         if let Some((address, schedule)) = next
             && schedule.check_at <= Instant::now()
         {
-            let is_open = check(&shared, *address, orphans[address]).await;
-            schedule.note_check(is_open);
+            let needs_address = check(&shared, *address, orphans[address]).await;
+            schedule.note_check(needs_address);
         }
 
         publish(&shared, &schedules);
     }
 }
 
+/// Publishes the addresses that have recorded ports, and those of them that are to be VIPs again for now.
 fn publish(shared: &Shared, schedules: &BTreeMap<IpAddr, Schedule>) {
     let records = shared.records.all();
     let retained = records

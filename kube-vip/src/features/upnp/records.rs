@@ -122,17 +122,18 @@ impl Records {
             "{protocol} port {port} may still be forwarded to {address} by {gateway}, so its deletion is retried: {cause}"
         );
 
-        let since = self.0.borrow().failures.get(&record.key()).map(|(since, _)| *since);
-        match since {
-            Some(since) if record.lease > 0 && since.elapsed().as_secs() > record.lease => {
+        let failing_since = self.0.borrow().failures.get(&record.key()).map(|(since, _)| *since);
+        if let Some(since) = failing_since {
+            let is_permanent = record.lease == 0;
+            if !is_permanent && since.elapsed().as_secs() > record.lease {
                 self.remove(record);
                 return;
             }
-            Some(_) => {}
-            None => warn!(service, "{error}"),
+        } else {
+            warn!(service, "{error}");
         }
 
-        let since = since.unwrap_or_else(Instant::now);
+        let since = failing_since.unwrap_or_else(Instant::now);
         self.0.send_modify(|state| {
             state.failures.insert(record.key(), (since, error));
         });

@@ -51,7 +51,10 @@ pub(super) async fn reconcile(instance: &str, wanted: &[Route]) -> Result<bool> 
             first_error.get_or_insert(error);
         }
     }
-    first_error.map_or(Ok(has_removed), Err)
+    match first_error {
+        Some(error) => Err(error),
+        None => Ok(has_removed),
+    }
 }
 
 /// Returns whether the route existed.

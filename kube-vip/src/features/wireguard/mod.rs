@@ -120,7 +120,9 @@ impl Tunnels {
     async fn disconnect_outdated(&mut self, plan: &WireGuardPlan) {
         let ended = self.sessions.extract_if(.., |name, session| {
             let options = options_of(&self.options, &session.config);
-            !plan.owned.get(name).is_some_and(|tunnel| session.matches(tunnel, options))
+            let is_current =
+                plan.owned.get(name).is_some_and(|tunnel| session.matches(tunnel, options));
+            !is_current
         });
         let mut outdated: BTreeMap<_, _> =
             ended.map(|(name, session)| (name, session.device)).collect();
@@ -164,11 +166,13 @@ impl Tunnels {
         let options = options_of(&self.options, config);
 
         if let Some(session) = self.sessions.get(&config.name) {
-            if is_audit {
-                routes::add(config, options.mark, device.index).await?;
+            if !is_audit {
+                return Ok(());
             }
+
+            routes::add(config, options.mark, device.index).await?;
             let has_peer = session.stats.is_some();
-            if !is_audit || has_peer {
+            if has_peer {
                 return Ok(());
             }
         }
@@ -278,7 +282,10 @@ impl Session {
     async fn check(&mut self) -> anyhow::Result<()> {
         let Tunnel { name, peer: (host, port), .. } = &*self.config;
         let result = device::stats(name, self.device).await;
-        self.stats = result.as_ref().ok().copied().flatten();
+        self.stats = match &result {
+            Ok(stats) => *stats,
+            Err(_) => None,
+        };
         let stats = result?.context("another program has removed its peer")?;
 
         let now = Instant::now();

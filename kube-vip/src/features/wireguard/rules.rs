@@ -103,9 +103,10 @@ impl Rules {
     /// restores a missing table.
     fn write(&self, tunnels: &Tunnels, is_same: bool) -> Result<(), NetfilterError> {
         let filter = match Filter::open() {
+            Ok(filter) => filter,
             // A kernel without nftables has nothing to remove.
             Err(_) if tunnels.is_empty() => return Ok(()),
-            filter => filter?,
+            Err(error) => return Err(error),
         };
 
         for family in [Family::Ipv4, Family::Ipv6] {

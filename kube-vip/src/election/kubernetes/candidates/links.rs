@@ -56,7 +56,7 @@ impl Candidates {
         let mut by_lease = self.links_by_lease(config, eligibility);
         let has_uplink = eligibility.has_carrier(&config.interface);
         let now = Instant::now();
-        let has_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
+        let has_live_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
         let group = self.group().cloned();
 
         for (lease, candidate) in &mut self.candidates {
@@ -72,8 +72,13 @@ impl Candidates {
             } else {
                 Duration::ZERO
             };
-            candidate.carrier.min_timeout = if owns { delay } else { Duration::ZERO };
-            candidate.carrier.return_delay = if owns { Duration::ZERO } else { delay };
+            if owns {
+                candidate.carrier.min_timeout = delay;
+                candidate.carrier.return_delay = Duration::ZERO;
+            } else {
+                candidate.carrier.min_timeout = Duration::ZERO;
+                candidate.carrier.return_delay = delay;
+            }
 
             if let Some(group) = &group {
                 // A handover gains nothing if all other hosts have lost a link too.
@@ -90,7 +95,9 @@ impl Candidates {
                 Some(is_up) => carrier.update_eligibility(is_up, has_other_owner, now),
                 None => false,
             };
-            let hands_over = carrier.update_handover(&links.interfaces, has_peer && owns, now);
+            let has_successor = owns && has_live_peer;
+            let hands_over = carrier.update_handover(&links.interfaces, has_successor, now);
+
             // A stopping agent is not eligible, but keeps the Leases that it leaves to its successor.
             let stays = self.is_eligible || candidate.restart_time.is_some();
             candidate.set_eligible(stays && may_own && !hands_over);
@@ -109,7 +116,7 @@ impl Candidates {
             if let Some(name) = config.interface_for(vip) {
                 let is_up = eligibility.has_carrier(name);
                 links.interfaces.insert(name, is_up);
-                *links.has_carrier.get_or_insert(false) |= is_up;
+                links.has_carrier = Some(is_up || links.has_carrier == Some(true));
             }
         }
 

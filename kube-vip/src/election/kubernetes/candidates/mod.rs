@@ -228,10 +228,12 @@ impl Candidates {
 
     /// Stops the candidates for all other Leases. Only the main Lease and the shards are released; the rest expire.
     fn stop_unwanted(&mut self, wanted: &BTreeSet<Key>) {
-        for (lease, candidate) in self.candidates.extract_if(.., |lease, _| !wanted.contains(lease))
-        {
+        let unwanted = self.candidates.extract_if(.., |lease, _| !wanted.contains(lease));
+        for (lease, candidate) in unwanted {
             candidate.retire();
-            if lease.is_none_or(|lease| self.shared.contains(&lease)) {
+
+            let is_main_or_shard = lease.is_none_or(|lease| self.shared.contains(&lease));
+            if is_main_or_shard {
                 tokio::spawn(candidate.stop());
             } else {
                 // A legacy agent that still sees the Service would take a released Lease, and answer at once.

@@ -127,12 +127,7 @@ impl LinkChecker {
     ) -> Vec<Outcome> {
         let now = now();
         if self.checks.is_empty() {
-            if self.closes_at <= now
-                && let Some(socket) = self.socket.take()
-            {
-                // Closing a packet socket waits for an RCU grace period.
-                tokio::task::spawn_blocking(|| drop(socket));
-            }
+            self.close_socket_if_due(now);
             return Vec::new();
         }
 
@@ -140,17 +135,17 @@ impl LinkChecker {
         let finished = self.checks.extract_if(.., |check| check.is_finished(now));
         let outcomes = finished.map(|check| check.outcome).collect();
 
-        let mut asks_witnesses = false;
+        let mut needs_witness = false;
         for check in self.checks.iter_mut().filter(|check| check.due <= now) {
             check.send_probes(self.socket.as_ref(), links);
             // Silence proves nothing unless this host receives at all, which a neighbour's answer would show.
             let is_link_silent = self.heard_at < check.outcome.started;
-            asks_witnesses |= check.round < WITNESS_ROUNDS && is_link_silent;
+            needs_witness |= check.round < WITNESS_ROUNDS && is_link_silent;
             check.round += 1;
             check.due = now + ROUND_TIME;
         }
 
-        if asks_witnesses && self.asked_at + ROUND_TIME <= now {
+        if needs_witness && self.asked_at + ROUND_TIME <= now {
             self.asked_at = now;
             self.ask_witnesses(links, is_vip).await;
         }
@@ -180,6 +175,15 @@ impl LinkChecker {
         // Without a socket, no answer could be heard.
         self.socket.as_ref()?;
         Some(self.ask_witnesses(links, is_excluded).await)
+    }
+
+    fn close_socket_if_due(&mut self, now: Duration) {
+        if self.closes_at <= now
+            && let Some(socket) = self.socket.take()
+        {
+            // Closing a packet socket waits for an RCU grace period.
+            tokio::task::spawn_blocking(|| drop(socket));
+        }
     }
 
     /// Asks for the gateways, the last neighbour heard, then resolved ones at random. Returns whether any is resolved.

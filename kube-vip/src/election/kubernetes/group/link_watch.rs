@@ -167,9 +167,13 @@ impl LinkWatch {
         let overdue = count_peers(peers, Presence::Overdue);
         let mut own_port_works = count_peers(peers, Presence::Present) > 0;
 
-        if own_port_works || lost == 0 {
+        let needs_search = !own_port_works && lost > 0;
+        // A new search waits until no peer is merely overdue.
+        let may_search = overdue == 0 || self.searches.contains_key(&link);
+
+        if !needs_search {
             self.searches.remove(&link);
-        } else if overdue == 0 || self.searches.contains_key(&link) {
+        } else if may_search {
             // No peer is heard here, so a search for other hosts must tell whose port has failed.
             let search = self.searches.entry(link).or_default();
             let has_timed_out = search.unanswered >= MISSED_ROUNDS;
@@ -183,7 +187,8 @@ impl LinkWatch {
         }
 
         for (node, presence) in peers {
-            if *presence == Presence::Lost && (own_port_works || previous.has_peer(node, link)) {
+            let is_peer_at_fault = own_port_works || previous.has_peer(node, link);
+            if *presence == Presence::Lost && is_peer_at_fault {
                 self.verdict.peers.entry(node.clone()).or_default().insert(link);
             }
         }

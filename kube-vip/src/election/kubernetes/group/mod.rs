@@ -158,7 +158,8 @@ fn interfaces_by_lease<'a>(
             Some(name) if !vip.is_routed() => ethernet_index(links, name),
             _ => None,
         };
-        if interface.is_some() || vip.is_routed() || config.wireguard.is_some() {
+        let needs_no_interface = vip.is_routed() || config.wireguard.is_some();
+        if interface.is_some() || needs_no_interface {
             by_lease.entry(vip.lease()).or_default().extend(interface);
         }
     }

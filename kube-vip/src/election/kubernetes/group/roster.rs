@@ -47,7 +47,8 @@ impl Roster<'_> {
         self.heard.retain(|name, _| listed.contains_key(name));
         self.shared.group.with(|group| {
             for name in listed.keys() {
-                if group.hears(now(), name) || !self.heard.contains_key(name) {
+                let is_newly_listed = !self.heard.contains_key(name);
+                if group.hears(now(), name) || is_newly_listed {
                     self.heard.insert(name.clone(), Instant::now());
                 }
             }
@@ -86,7 +87,8 @@ pub(super) async fn maintain(
     while versions.changed().await.is_ok() {
         let Some(listed) = versions.borrow_and_update().clone() else { continue };
         roster.refresh(&listed);
-        if roster.amend(listed.clone()) == listed {
+        let is_up_to_date = roster.amend(listed.clone()) == listed;
+        if is_up_to_date {
             continue;
         }
 

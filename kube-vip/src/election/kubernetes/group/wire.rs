@@ -112,12 +112,12 @@ impl<'a> Envelope<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let rest = bytes.strip_prefix(&PREFIX)?;
         let (&flags, rest) = rest.split_first()?;
-        let (&count, rest) = rest.split_first_chunk()?;
+        let (&entry_count, rest) = rest.split_first_chunk()?;
         let (key, rest) = rest.split_first_chunk()?;
         let sequence = u64::from_be_bytes(*rest.first_chunk()?);
 
-        let length = HEADER + ENTRY * usize::from(u16::from_be_bytes(count));
-        let (signed, rest) = bytes.split_at_checked(length)?;
+        let signed_length = HEADER + ENTRY * usize::from(u16::from_be_bytes(entry_count));
+        let (signed, rest) = bytes.split_at_checked(signed_length)?;
         let signature = rest.first_chunk()?;
         Some(Self { key, sequence, signature, flags, signed })
     }

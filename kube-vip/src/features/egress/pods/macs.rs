@@ -47,7 +47,7 @@ impl Macs {
         let hops = hops.borrow().clone();
         let old = std::mem::take(&mut self.entries);
 
-        let mut wanted = BTreeSet::new();
+        let mut unconfirmed = BTreeSet::new();
         for EgressPod { sandbox, addresses, .. } in pods {
             for (address, link) in addresses {
                 let key = (sandbox.clone(), *address);
@@ -55,14 +55,14 @@ impl Macs {
                 if let Some(Entry::Final(found)) = entry {
                     *link = found;
                 } else {
-                    wanted.insert(*address);
+                    unconfirmed.insert(*address);
                 }
                 if let Some(entry) = entry {
                     self.entries.insert(key, entry);
                 }
             }
         }
-        send_if_changed(&self.wanted, wanted);
+        send_if_changed(&self.wanted, unconfirmed);
     }
 
     /// Waits until [`update`](Self::update) may learn more.
@@ -89,11 +89,8 @@ fn advance(entry: Option<Entry>, hop: Option<&Hop>) -> Option<Entry> {
 
     match entry {
         Some(Entry::Seen(seen, since)) if seen == link => {
-            if since.elapsed() < CONFIRMATION {
-                entry
-            } else {
-                Some(Entry::Final(Some(link)))
-            }
+            let is_confirmed = since.elapsed() >= CONFIRMATION;
+            if is_confirmed { Some(Entry::Final(Some(link))) } else { entry }
         }
         _ => Some(Entry::Seen(link, Instant::now())),
     }

@@ -86,8 +86,8 @@ impl Follower {
         sender: &watch::Sender<EgressPods>,
     ) {
         let mut macs = Macs::start().await;
-        let mut listed_at = Instant::now();
-        let mut list_at = listed_at;
+        let mut last_list_at = Instant::now();
+        let mut next_list_at = last_list_at;
 
         loop {
             let egress = Arc::clone(&requests.borrow_and_update());
@@ -99,28 +99,29 @@ impl Follower {
             let includes_unselected = *is_strict.borrow_and_update();
             let interval =
                 if includes_unselected { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
-            list_at = list_at.min(listed_at + interval);
-            if self.pod_watch.is_none() && list_at <= Instant::now() {
+            next_list_at = next_list_at.min(last_list_at + interval);
+            if self.pod_watch.is_none() && next_list_at <= Instant::now() {
                 self.error = self.list(api).await.err();
-                listed_at = Instant::now();
-                list_at = listed_at + if self.error.is_some() { RETRY } else { interval };
+                last_list_at = Instant::now();
+                next_list_at = last_list_at + if self.error.is_some() { RETRY } else { interval };
             }
 
             send_if_changed(sender, self.select(&egress, includes_unselected, &mut macs));
 
-            let may_have_pods = sender.borrow().pods.as_ref().is_none_or(|pods| !pods.is_empty());
             // Without a watch, poll only while there may be Pods, or if a list is due early.
-            let polls = self.pod_watch.is_none()
-                && (may_have_pods || list_at < listed_at + MAX_LIST_INTERVAL);
+            let may_have_pods = sender.borrow().pods.as_ref().is_none_or(|pods| !pods.is_empty());
+            let is_due_early = next_list_at < last_list_at + MAX_LIST_INTERVAL;
+            let polls = self.pod_watch.is_none() && (may_have_pods || is_due_early);
+
             tokio::select! {
                 Ok(()) = requests.changed() => {}
                 Ok(()) = is_strict.changed() => {}
                 Some(pods) = next(&mut self.pod_watch) => self.pods = Some(pods),
                 Some(slices) = next(&mut self.slice_watch) => {
                     self.slices = Some(slices);
-                    list_at = listed_at + MIN_LIST_INTERVAL;
+                    next_list_at = last_list_at + MIN_LIST_INTERVAL;
                 }
-                () = sleep_until(list_at), if polls => {}
+                () = sleep_until(next_list_at), if polls => {}
                 () = macs.due() => {}
             }
         }

@@ -331,7 +331,7 @@ impl Runner {
     }
 
     /// The addresses that are answered on a link, each with its Lease and record.
-    fn on_link<'a>(
+    fn on_link_vips<'a>(
         &self,
         config: &'a Config,
     ) -> impl Iterator<Item = (LeaseId, &'a IpAddr, &'a Vip)> {
@@ -358,12 +358,15 @@ impl Runner {
         }
 
         let links = self.connections.links.borrow();
-        for (lease, address, vip) in self.on_link(config) {
-            if let Some(samples) = samples.get_mut(&lease)
-                && let Some(link) = config.interface_for(vip).and_then(|name| links.get(name))
-                && samples.values().all(|index| *index != link.index)
-            {
-                samples.insert(*address, link.index);
+        for (lease, address, vip) in self.on_link_vips(config) {
+            let Some(lease_samples) = samples.get_mut(&lease) else { continue };
+            let Some(link) = config.interface_for(vip).and_then(|name| links.get(name)) else {
+                continue;
+            };
+
+            let is_link_sampled = lease_samples.values().any(|index| *index == link.index);
+            if !is_link_sampled {
+                lease_samples.insert(*address, link.index);
             }
         }
         samples
@@ -408,7 +411,7 @@ impl Runner {
         }
 
         let config = self.shared.config.borrow().clone();
-        let contested = self.on_link(&config).filter(|(lease, ..)| leases.contains(lease));
+        let contested = self.on_link_vips(&config).filter(|(lease, ..)| leases.contains(lease));
         let addresses = contested.map(|(_, address, _)| *address).collect();
 
         let sender = self.connections.contested.clone();

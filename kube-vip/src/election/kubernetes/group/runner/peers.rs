@@ -44,7 +44,8 @@ impl Runner {
         for (node, requested_at) in &self.monitored {
             let Some(agent) = directory.agents.get(node) else { continue };
             let by_link = self.addresses_by_link(node, &agent.card, &config);
-            if *requested_at == now || by_link.len() > 1 {
+            let is_still_requested = *requested_at == now;
+            if is_still_requested || by_link.len() > 1 {
                 addresses.extend(primary_address(&agent.card, &config));
                 addresses.extend(by_link.into_values());
             }
