@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::attributes::{Attributes, pad};
 use super::expression::{self, AnonymousSet, Expression, UNNAMED, Verdict};
+use super::nfta;
 
 /// The subsystem's number in the upper byte of each message's type (`NFNL_SUBSYS_NFTABLES`).
 const NF_TABLES: u16 = 10;
@@ -167,9 +168,9 @@ impl Batch {
         const OWNED: u32 = 0x2 | 0x4;
 
         self.message(NEW_TABLE, table.family, CREATE, |out| {
-            out.text(1, table.name);
+            out.text(nfta::TABLE_NAME, table.name);
             if owned {
-                out.u32(2, OWNED);
+                out.u32(nfta::TABLE_FLAGS, OWNED);
             }
         });
     }
@@ -177,29 +178,28 @@ impl Batch {
     /// Deletes a table and its contents.
     pub(crate) fn delete_table(&mut self, table: Table<'_>) {
         self.message(DELETE_TABLE, table.family, 0, |out| {
-            out.text(1, table.name);
+            out.text(nfta::TABLE_NAME, table.name);
         });
     }
 
     /// Creates a base chain, or a regular chain if `hook` is `None`.
     pub(crate) fn add_chain(&mut self, table: Table<'_>, name: &str, hook: Option<Hook<'_>>) {
         self.message(NEW_CHAIN, table.family, CREATE, |out| {
-            out.text(1, table.name).text(3, name);
+            out.text(nfta::CHAIN_TABLE, table.name).text(nfta::CHAIN_NAME, name);
             if let Some(hook) = hook {
-                out.nest(4, |out| hook.write(out)).text(7, hook.chain_type());
+                out.nest(nfta::CHAIN_HOOK, |out| hook.write(out))
+                    .text(nfta::CHAIN_TYPE, hook.chain_type());
             }
         });
     }
 
     /// Adds a rule at a chain's end.
     pub(crate) fn add_rule(&mut self, table: Table<'_>, chain: &str, rule: &[Expression<'_>]) {
-        const ELEMENT: u16 = 1;
-
         self.message(NEW_RULE, table.family, CREATE | APPEND, |out| {
-            out.text(1, table.name).text(2, chain);
-            out.nest(4, |out| {
+            out.text(nfta::RULE_TABLE, table.name).text(nfta::RULE_CHAIN, chain);
+            out.nest(nfta::RULE_EXPRESSIONS, |out| {
                 for expression in rule {
-                    out.nest(ELEMENT, |out| expression.write(out));
+                    out.nest(nfta::LIST_ELEM, |out| expression.write(out));
                 }
             });
         });
@@ -208,20 +208,22 @@ impl Batch {
     /// Flushes a chain.
     pub(crate) fn empty_chain(&mut self, table: Table<'_>, chain: &str) {
         self.message(DELETE_RULE, table.family, 0, |out| {
-            out.text(1, table.name).text(2, chain);
+            out.text(nfta::RULE_TABLE, table.name).text(nfta::RULE_CHAIN, chain);
         });
     }
 
     /// Deletes a chain that no rule refers to.
     pub(crate) fn delete_chain(&mut self, table: Table<'_>, chain: &str) {
         self.message(DELETE_CHAIN, table.family, 0, |out| {
-            out.text(1, table.name).text(3, chain);
+            out.text(nfta::CHAIN_TABLE, table.name).text(nfta::CHAIN_NAME, chain);
         });
     }
 
     pub(crate) fn delete_rule(&mut self, table: Table<'_>, chain: &str, handle: u64) {
         self.message(DELETE_RULE, table.family, 0, |out| {
-            out.text(1, table.name).text(2, chain).u64(3, handle);
+            out.text(nfta::RULE_TABLE, table.name)
+                .text(nfta::RULE_CHAIN, chain)
+                .u64(nfta::RULE_HANDLE, handle);
         });
     }
 
@@ -258,7 +260,7 @@ impl Batch {
         AnonymousSet(number)
     }
 
-    /// Creates a set, and returns its id within the batch. Attribute numbers are those of `enum nft_set_attributes`.
+    /// Creates a set, and returns its id within the batch.
     fn write_set(&mut self, table: Table<'_>, set: Set<'_>, flags: u32) -> u32 {
         const VERDICTS: u32 = 0xffff_ff00;
 
@@ -266,16 +268,18 @@ impl Batch {
         let number = self.sets;
 
         self.message(NEW_SET, table.family, CREATE, |out| {
-            out.text(1, table.name).text(2, set.name).u32(3, flags);
-            out.u32(4, set.kind).u32(5, set.length);
+            out.text(nfta::SET_TABLE, table.name)
+                .text(nfta::SET_NAME, set.name)
+                .u32(nfta::SET_FLAGS, flags);
+            out.u32(nfta::SET_KEY_TYPE, set.kind).u32(nfta::SET_KEY_LEN, set.length);
             if set.map {
-                out.u32(6, VERDICTS);
+                out.u32(nfta::SET_DATA_TYPE, VERDICTS);
             }
-            out.u32(10, number);
+            out.u32(nfta::SET_ID, number);
             if flags & ANONYMOUS != 0 {
                 /// The type and length of the user data that tells `nft` that keys are in host byte order.
                 const KEYS: [u8; 2] = [0, 4];
-                out.bytes(13, &[&KEYS[..], &1u32.to_ne_bytes()].concat());
+                out.bytes(nfta::SET_USERDATA, &[&KEYS[..], &1u32.to_ne_bytes()].concat());
             }
         });
         number
@@ -293,17 +297,15 @@ impl Batch {
         number: Option<u32>,
         elements: impl Iterator<Item = Element<'e>>,
     ) {
-        const ELEMENT: u16 = 1;
-
         self.message(NEW_ELEMENTS, table.family, CREATE, |out| {
-            out.text(1, table.name).text(2, set);
-            out.nest(3, |out| {
+            out.text(nfta::SET_ELEM_LIST_TABLE, table.name).text(nfta::SET_ELEM_LIST_SET, set);
+            out.nest(nfta::SET_ELEM_LIST_ELEMENTS, |out| {
                 for element in elements {
-                    out.nest(ELEMENT, |out| element.write(out));
+                    out.nest(nfta::LIST_ELEM, |out| element.write(out));
                 }
             });
             if let Some(number) = number {
-                out.u32(4, number);
+                out.u32(nfta::SET_ELEM_LIST_SET_ID, number);
             }
         });
     }
@@ -319,21 +321,27 @@ impl Batch {
         self.sets += 1;
         let number = self.sets;
         self.message(NEW_SET, table.family, CREATE, |out| {
-            out.text(1, table.name).text(2, keys.name).u32(3, MAP);
-            out.u32(4, keys.kind).u32(5, keys.length);
-            out.u32(6, kind).u32(7, length).u32(10, number);
+            out.text(nfta::SET_TABLE, table.name)
+                .text(nfta::SET_NAME, keys.name)
+                .u32(nfta::SET_FLAGS, MAP);
+            out.u32(nfta::SET_KEY_TYPE, keys.kind).u32(nfta::SET_KEY_LEN, keys.length);
+            out.u32(nfta::SET_DATA_TYPE, kind)
+                .u32(nfta::SET_DATA_LEN, length)
+                .u32(nfta::SET_ID, number);
         });
     }
 
     pub(crate) fn add_value(&mut self, table: Table<'_>, map: &str, key: &[u8], value: &[u8]) {
         self.message(NEW_ELEMENTS, table.family, CREATE, |out| {
-            write_element(out.text(1, table.name).text(2, map), key, Some(value));
+            out.text(nfta::SET_ELEM_LIST_TABLE, table.name).text(nfta::SET_ELEM_LIST_SET, map);
+            write_element(out, key, Some(value));
         });
     }
 
     pub(crate) fn delete_element(&mut self, table: Table<'_>, set: &str, key: &[u8]) {
         self.message(DELETE_ELEMENTS, table.family, 0, |out| {
-            write_element(out.text(1, table.name).text(2, set), key, None);
+            out.text(nfta::SET_ELEM_LIST_TABLE, table.name).text(nfta::SET_ELEM_LIST_SET, set);
+            write_element(out, key, None);
         });
     }
 
@@ -344,14 +352,14 @@ impl Batch {
     /// Flushes a set.
     pub(crate) fn empty_set(&mut self, table: Table<'_>, set: &str) {
         self.message(DELETE_ELEMENTS, table.family, 0, |out| {
-            out.text(1, table.name).text(2, set);
+            out.text(nfta::SET_ELEM_LIST_TABLE, table.name).text(nfta::SET_ELEM_LIST_SET, set);
         });
     }
 
     /// Builds a standalone `NFT_MSG_GETTABLE` request.
     pub(super) fn query(table: Table<'_>) -> Vec<u8> {
         request(NF_TABLES << 8 | GET_TABLE, ACK.into(), table.family as u8, |out| {
-            out.text(1, table.name);
+            out.text(nfta::TABLE_NAME, table.name);
         })
     }
 
@@ -427,11 +435,11 @@ impl Batch {
 
 /// Writes a list of one element.
 fn write_element(out: &mut Attributes<'_>, key: &[u8], value: Option<&[u8]>) {
-    out.nest(3, |list| {
-        list.nest(1, |element| {
-            element.nest(1, |data| expression::value(data, key));
+    out.nest(nfta::SET_ELEM_LIST_ELEMENTS, |list| {
+        list.nest(nfta::LIST_ELEM, |element| {
+            element.nest(nfta::SET_ELEM_KEY, |data| expression::value(data, key));
             if let Some(value) = value {
-                element.nest(2, |data| expression::value(data, value));
+                element.nest(nfta::SET_ELEM_DATA, |data| expression::value(data, value));
             }
         });
     });
@@ -450,10 +458,8 @@ pub(super) fn request(
 }
 
 impl Hook<'_> {
-    /// Writes the hook's number, priority and devices (`enum nft_hook_attributes`).
+    /// Writes the hook's number, priority and devices.
     fn write(self, out: &mut Attributes<'_>) {
-        const DEVICE: u16 = 1;
-
         // Plain filter chains use priority 0: an accept does not skip other chains, so order is irrelevant. The first
         // NAT chain to match wins, so ours precede the usual -100 and 100 (`NF_IP_PRI_NAT_DST`, `NF_IP_PRI_NAT_SRC`).
         let (number, priority) = match self {
@@ -481,13 +487,13 @@ impl Hook<'_> {
             Self::AfterSourceNat => (POST_ROUTING, 310),
         };
 
-        out.u32(1, number).u32(2, i32::cast_unsigned(priority));
+        out.u32(nfta::HOOK_HOOKNUM, number).u32(nfta::HOOK_PRIORITY, i32::cast_unsigned(priority));
         if let Self::Egress(devices) | Self::Ingress(devices) = self
             && !devices.is_empty()
         {
-            out.nest(4, |list| {
+            out.nest(nfta::HOOK_DEVS, |list| {
                 for device in devices {
-                    list.text(DEVICE, device);
+                    list.text(nfta::DEVICE_NAME, device);
                 }
             });
         }
@@ -523,12 +529,12 @@ impl Hook<'_> {
 
 impl Element<'_> {
     fn write(&self, out: &mut Attributes<'_>) {
-        out.nest(1, |data| expression::value(data, self.key));
+        out.nest(nfta::SET_ELEM_KEY, |data| expression::value(data, self.key));
         if let Some(verdict) = self.verdict {
-            out.nest(2, |data| expression::verdict(data, verdict));
+            out.nest(nfta::SET_ELEM_DATA, |data| expression::verdict(data, verdict));
         }
         if let Some(lifetime) = self.lifetime {
-            out.u64(4, lifetime.as_millis() as u64);
+            out.u64(nfta::SET_ELEM_TIMEOUT, lifetime.as_millis() as u64);
         }
     }
 }

@@ -1,13 +1,8 @@
 //! Encodes nftables expressions. Each reads or writes a register, and the first failed match ends the rule.
 
 use super::attributes::Attributes;
+use super::nfta;
 
-/// `NFTA_DATA_VALUE` and `NFTA_DATA_VERDICT`.
-const VALUE: u16 = 1;
-const VERDICT: u16 = 2;
-/// `NFTA_EXPR_NAME` and `NFTA_EXPR_DATA`.
-const NAME: u16 = 1;
-const DATA: u16 = 2;
 /// `NFT_REG_VERDICT`: writing this register issues a verdict.
 const VERDICT_REGISTER: u32 = 0;
 
@@ -237,7 +232,7 @@ pub(super) const UNNAMED: &str = "__map%d";
 
 impl Expression<'_> {
     pub(super) fn write(&self, out: &mut Attributes<'_>) {
-        out.text(NAME, self.name()).nest(DATA, |data| self.write_data(data));
+        out.text(nfta::EXPR_NAME, self.name()).nest(nfta::EXPR_DATA, |data| self.write_data(data));
     }
 
     /// The kernel's name for this type of expression.
@@ -267,7 +262,6 @@ impl Expression<'_> {
         }
     }
 
-    /// Attribute numbers are those of `enum nft_NAME_attributes`, where `NAME` is [`Self::name`].
     fn write_data(&self, out: &mut Attributes<'_>) {
         const META_NFTRACE: u32 = 12;
         const HOST_TO_NETWORK: u32 = 1;
@@ -280,7 +274,7 @@ impl Expression<'_> {
 
         match *self {
             Self::Load(key, to) => {
-                out.u32(1, to.number()).u32(2, key as u32);
+                out.u32(nfta::META_DREG, to.number()).u32(nfta::META_KEY, key as u32);
             }
             Self::SetMark(from) => set_meta(out, Meta::Mark as u32, from),
             Self::SetPriority(from) => set_meta(out, Meta::Priority as u32, from),
@@ -300,12 +294,14 @@ impl Expression<'_> {
             Self::SetHeader { v4, offset, length, is_address } => {
                 set_payload(out, NETWORK_HEADER, offset, length);
                 // `NFT_PAYLOAD_CSUM_INET` with its offset, and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`.
-                out.u32(6, v4.into()).u32(7, if v4 { 10 } else { 0 }).u32(8, is_address.into());
+                out.u32(nfta::PAYLOAD_CSUM_TYPE, v4.into())
+                    .u32(nfta::PAYLOAD_CSUM_OFFSET, if v4 { 10 } else { 0 })
+                    .u32(nfta::PAYLOAD_CSUM_FLAGS, is_address.into());
             }
 
             Self::Track(key, to) => load_conntrack(out, key, to),
             Self::SetConnectionMark(from) => {
-                out.u32(2, ConntrackKey::Mark as u32).u32(4, from.number());
+                out.u32(nfta::CT_KEY, ConntrackKey::Mark as u32).u32(nfta::CT_SREG, from.number());
             }
 
             Self::Mask(register, bits) => bitwise(out, register, bits, &vec![0; bits.len()]),
@@ -319,49 +315,64 @@ impl Expression<'_> {
             Self::Map(key, map) => lookup(out, map, key, Some(VERDICT_REGISTER)),
             Self::MapUnnamed(key, AnonymousSet(id)) => {
                 lookup(out, UNNAMED, key, Some(VERDICT_REGISTER));
-                out.u32(4, id);
+                out.u32(nfta::LOOKUP_SET_ID, id);
             }
 
             Self::Put(to, bytes) => {
-                out.u32(1, to.number()).nest(2, |data| value(data, bytes));
+                out.u32(nfta::IMMEDIATE_DREG, to.number())
+                    .nest(nfta::IMMEDIATE_DATA, |data| value(data, bytes));
             }
             Self::Do(action) => {
-                out.u32(1, VERDICT_REGISTER).nest(2, |data| verdict(data, action));
+                out.u32(nfta::IMMEDIATE_DREG, VERDICT_REGISTER)
+                    .nest(nfta::IMMEDIATE_DATA, |data| verdict(data, action));
             }
             Self::Hash { from, length, seed, slots } => {
-                out.u32(1, from.number()).u32(2, Register::One.number());
-                out.u32(3, length).u32(4, slots).u32(5, seed);
+                out.u32(nfta::HASH_SREG, from.number())
+                    .u32(nfta::HASH_DREG, Register::One.number());
+                out.u32(nfta::HASH_LEN, length)
+                    .u32(nfta::HASH_MODULUS, slots)
+                    .u32(nfta::HASH_SEED, seed);
             }
             Self::NetworkOrder(register) => {
                 let register = register.number();
-                out.u32(1, register).u32(2, register).u32(3, HOST_TO_NETWORK).u32(4, 8).u32(5, 8);
+                out.u32(nfta::BYTEORDER_SREG, register)
+                    .u32(nfta::BYTEORDER_DREG, register)
+                    .u32(nfta::BYTEORDER_OP, HOST_TO_NETWORK)
+                    .u32(nfta::BYTEORDER_LEN, 8)
+                    .u32(nfta::BYTEORDER_SIZE, 8);
             }
             Self::Compare(from, operator, bytes) => {
-                out.u32(1, from.number())
-                    .u32(2, operator as u32)
-                    .nest(3, |data| value(data, bytes));
+                out.u32(nfta::CMP_SREG, from.number())
+                    .u32(nfta::CMP_OP, operator as u32)
+                    .nest(nfta::CMP_DATA, |data| value(data, bytes));
             }
 
             Self::Translate { v4, address, port } => nat(out, DESTINATION_NAT, v4, address, port),
             Self::SourceNat { v4, address, ports: [first, last] } => {
                 nat(out, SOURCE_NAT, v4, address, first);
-                out.u32(6, last.number());
+                out.u32(nfta::NAT_REG_PROTO_MAX, last.number());
             }
             Self::Masquerade => {
-                out.u32(1, RANDOM_PORT);
+                out.u32(nfta::MASQ_FLAGS, RANDOM_PORT);
             }
 
             Self::Duplicate(to) => {
-                out.u32(1, to.number());
+                out.u32(nfta::DUP_SREG_ADDR, to.number());
             }
             Self::DuplicateFrame(interface) => {
-                out.u32(2, interface.number());
+                out.u32(nfta::DUP_SREG_DEV, interface.number());
             }
             Self::Forward { v4, address, interface } => {
-                out.u32(1, interface.number()).u32(2, address.number()).u32(3, family(v4));
+                out.u32(nfta::FWD_SREG_DEV, interface.number())
+                    .u32(nfta::FWD_SREG_ADDR, address.number())
+                    .u32(nfta::FWD_NFPROTO, family(v4));
             }
             Self::ClampMss(from) => {
-                out.bytes(2, &[MSS]).u32(3, 2).u32(4, 2).u32(6, TCP_OPTION).u32(7, from.number());
+                out.bytes(nfta::EXTHDR_TYPE, &[MSS])
+                    .u32(nfta::EXTHDR_OFFSET, 2)
+                    .u32(nfta::EXTHDR_LEN, 2)
+                    .u32(nfta::EXTHDR_OP, TCP_OPTION)
+                    .u32(nfta::EXTHDR_SREG, from.number());
             }
             Self::Refuse(reply) => reject(out, reply),
             Self::Count => {}
@@ -374,45 +385,54 @@ fn family(is_ipv4: bool) -> u32 {
 }
 
 fn set_meta(out: &mut Attributes<'_>, key: u32, from: Register) {
-    out.u32(2, key).u32(3, from.number());
+    out.u32(nfta::META_KEY, key).u32(nfta::META_SREG, from.number());
 }
 
 fn load_payload(out: &mut Attributes<'_>, base: u32, offset: u32, length: u32, to: Register) {
-    out.u32(1, to.number()).u32(2, base).u32(3, offset).u32(4, length);
+    out.u32(nfta::PAYLOAD_DREG, to.number())
+        .u32(nfta::PAYLOAD_BASE, base)
+        .u32(nfta::PAYLOAD_OFFSET, offset)
+        .u32(nfta::PAYLOAD_LEN, length);
 }
 
 /// Writes the first register to the packet.
 fn set_payload(out: &mut Attributes<'_>, base: u32, offset: u32, length: u32) {
-    out.u32(2, base).u32(3, offset).u32(4, length).u32(5, Register::One.number());
+    out.u32(nfta::PAYLOAD_BASE, base)
+        .u32(nfta::PAYLOAD_OFFSET, offset)
+        .u32(nfta::PAYLOAD_LEN, length)
+        .u32(nfta::PAYLOAD_SREG, Register::One.number());
 }
 
 fn load_conntrack(out: &mut Attributes<'_>, key: ConntrackKey, to: Register) {
     /// `IP_CT_DIR_ORIGINAL`.
     const ORIGINAL: &[u8] = &[0];
 
-    out.u32(1, to.number()).u32(2, key as u32);
+    out.u32(nfta::CT_DREG, to.number()).u32(nfta::CT_KEY, key as u32);
     if matches!(key, ConntrackKey::TargetPort | ConntrackKey::Target4 | ConntrackKey::Target6) {
-        out.bytes(3, ORIGINAL);
+        out.bytes(nfta::CT_DIRECTION, ORIGINAL);
     }
 }
 
 /// Replaces the register with `register & mask ^ xor`.
 fn bitwise(out: &mut Attributes<'_>, register: Register, mask: &[u8], xor: &[u8]) {
-    out.u32(1, register.number()).u32(2, register.number()).u32(3, mask.len() as u32);
-    out.nest(4, |data| value(data, mask)).nest(5, |data| value(data, xor));
+    out.u32(nfta::BITWISE_SREG, register.number())
+        .u32(nfta::BITWISE_DREG, register.number())
+        .u32(nfta::BITWISE_LEN, mask.len() as u32);
+    out.nest(nfta::BITWISE_MASK, |data| value(data, mask))
+        .nest(nfta::BITWISE_XOR, |data| value(data, xor));
 }
 
 /// `result` is the number of the register that gets a map's value.
 fn lookup(out: &mut Attributes<'_>, set: &str, key: Register, result: Option<u32>) {
-    out.text(1, set).u32(2, key.number());
+    out.text(nfta::LOOKUP_SET, set).u32(nfta::LOOKUP_SREG, key.number());
     if let Some(register) = result {
-        out.u32(3, register);
+        out.u32(nfta::LOOKUP_DREG, register);
     }
 }
 
 fn nat(out: &mut Attributes<'_>, kind: u32, is_ipv4: bool, address: Register, port: Register) {
-    out.u32(1, kind).u32(2, family(is_ipv4));
-    out.u32(3, address.number()).u32(5, port.number());
+    out.u32(nfta::NAT_TYPE, kind).u32(nfta::NAT_FAMILY, family(is_ipv4));
+    out.u32(nfta::NAT_REG_ADDR_MIN, address.number()).u32(nfta::NAT_REG_PROTO_MIN, port.number());
 }
 
 fn reject(out: &mut Attributes<'_>, reply: RejectWith) {
@@ -421,11 +441,11 @@ fn reject(out: &mut Attributes<'_>, reply: RejectWith) {
         RejectWith::Unreachable4 => (0, 3),
         RejectWith::Unreachable6 => (0, 4),
     };
-    out.u32(1, kind).bytes(2, &[icmp_code]);
+    out.u32(nfta::REJECT_TYPE, kind).bytes(nfta::REJECT_ICMP_CODE, &[icmp_code]);
 }
 
 pub(super) fn value(out: &mut Attributes<'_>, bytes: &[u8]) {
-    out.bytes(VALUE, bytes);
+    out.bytes(nfta::DATA_VALUE, bytes);
 }
 
 pub(super) fn verdict(out: &mut Attributes<'_>, verdict: Verdict<'_>) {
@@ -442,10 +462,10 @@ pub(super) fn verdict(out: &mut Attributes<'_>, verdict: Verdict<'_>) {
         Verdict::Goto(chain) => (NFT_GOTO, Some(chain)),
         Verdict::Return => (NFT_RETURN, None),
     };
-    out.nest(VERDICT, |data| {
-        data.u32(1, code.cast_unsigned());
+    out.nest(nfta::DATA_VERDICT, |data| {
+        data.u32(nfta::VERDICT_CODE, code.cast_unsigned());
         if let Some(chain) = chain {
-            data.text(2, chain);
+            data.text(nfta::VERDICT_CHAIN, chain);
         }
     });
 }

@@ -11,6 +11,7 @@ mod expression;
 mod keys;
 mod legacy;
 mod modules;
+mod nfta;
 mod ruleset;
 mod selector;
 mod socket;

@@ -2,7 +2,7 @@
 
 use super::attributes::{self, Attributes};
 use super::batch::{Batch, request};
-use super::{Filter, NetfilterError, Table};
+use super::{Filter, NetfilterError, Table, nfta};
 
 /// `NFNL_SUBSYS_NFTABLES` in the upper byte, then `NFT_MSG_GETTABLE`, `GETCHAIN`, `GETRULE`, `GETSETELEM` and `GETGEN`.
 const GET_TABLE: u16 = 10 << 8 | 1;
@@ -43,12 +43,12 @@ pub(crate) struct BaseChain {
 
 impl BaseChain {
     fn read(message: &[u8]) -> Option<Self> {
-        let hook = attributes::find(message, 4)?;
+        let hook = attributes::find(message, nfta::CHAIN_HOOK)?;
         Some(Self {
-            hook: attributes::number(hook, 1)?,
-            priority: attributes::number(hook, 2)?.cast_signed(),
-            drops: attributes::number(message, 5) == Some(0),
-            translates: attributes::text(message, 7) == Some("nat"),
+            hook: attributes::number(hook, nfta::HOOK_HOOKNUM)?,
+            priority: attributes::number(hook, nfta::HOOK_PRIORITY)?.cast_signed(),
+            drops: attributes::number(message, nfta::CHAIN_POLICY) == Some(0),
+            translates: attributes::text(message, nfta::CHAIN_TYPE) == Some("nat"),
         })
     }
 }
@@ -78,15 +78,15 @@ impl ListedRule<'_> {
     /// The name and attributes of each expression.
     fn parts(&self) -> impl Iterator<Item = (&str, &[u8])> {
         attributes::all(self.expressions).filter_map(|(_, expression)| {
-            let name = attributes::text(expression, 1)?;
-            Some((name, attributes::find(expression, 2)?))
+            let name = attributes::text(expression, nfta::EXPR_NAME)?;
+            Some((name, attributes::find(expression, nfta::EXPR_DATA)?))
         })
     }
 
     /// Whether it applies to only some packets.
     pub(crate) fn is_conditional(&self) -> bool {
         self.parts().any(|(name, data)| match name {
-            "match" => attributes::text(data, 1) != Some("comment"),
+            "match" => attributes::text(data, nfta::MATCH_NAME) != Some("comment"),
             _ => ["cmp", "lookup", "range"].contains(&name),
         })
     }
@@ -94,7 +94,7 @@ impl ListedRule<'_> {
     /// Whether it compares something with this interface name.
     pub(crate) fn names(&self, interface: &str) -> bool {
         let compared = self.parts().filter(|(name, _)| *name == "cmp");
-        let mut values = compared.filter_map(|(_, data)| attributes::data(data, 3));
+        let mut values = compared.filter_map(|(_, data)| attributes::data(data, nfta::CMP_DATA));
         values.any(|value| value.split(|byte| *byte == 0).next() == Some(interface.as_bytes()))
     }
 }
@@ -107,18 +107,23 @@ impl Filter {
     pub(crate) fn generation(&self) -> Result<Option<u32>, NetfilterError> {
         let mut generation = None;
         let query = request(GET_GENERATION, libc::NLM_F_ACK as u16, 0, |_| ());
-        self.dump(&query, MAX_DATAGRAM, |message| generation = attributes::number(message, 1))?;
+        self.dump(&query, MAX_DATAGRAM, |message| {
+            generation = attributes::number(message, nfta::GEN_ID);
+        })?;
         Ok(generation)
     }
 
     /// Lists the tables that can filter IP packets, except dormant ones.
     pub(crate) fn tables(&self) -> Result<Vec<ListedTable>, NetfilterError> {
+        /// `NFT_TABLE_F_DORMANT`.
+        const DORMANT: u32 = 1;
+
         let mut tables = Vec::new();
         for (number, family) in FAMILIES {
             self.dump(&listing(GET_TABLE, number, &[]), MAX_DATAGRAM, |message| {
-                // `NFT_TABLE_F_DORMANT`.
-                let is_active = attributes::number(message, 2).is_none_or(|flags| flags & 1 == 0);
-                if is_active && let Some(name) = attributes::text(message, 1) {
+                let flags = attributes::number(message, nfta::TABLE_FLAGS).unwrap_or(0);
+                let is_active = flags & DORMANT == 0;
+                if is_active && let Some(name) = attributes::text(message, nfta::TABLE_NAME) {
                     tables.push(ListedTable { number, family, name: name.to_owned() });
                 }
             })?;
@@ -145,9 +150,10 @@ impl Filter {
         names.extend(chain);
 
         self.dump(&listing(GET_RULE, table.number, &names), MAX_DATAGRAM, |message| {
-            if let Some(chain) = attributes::text(message, 2)
-                && let Some(handle) = attributes::find(message, 3).and_then(<[u8]>::first_chunk)
-                && let Some(expressions) = attributes::find(message, 4)
+            if let Some(chain) = attributes::text(message, nfta::RULE_CHAIN)
+                && let Some(handle) =
+                    attributes::find(message, nfta::RULE_HANDLE).and_then(<[u8]>::first_chunk)
+                && let Some(expressions) = attributes::find(message, nfta::RULE_EXPRESSIONS)
             {
                 each(ListedRule { chain, handle: u64::from_be_bytes(*handle), expressions });
             }
@@ -161,7 +167,7 @@ impl Filter {
         chain: &str,
     ) -> Result<Option<BaseChain>, NetfilterError> {
         let query = request(GET_CHAIN, libc::NLM_F_ACK as u16, table.number, |out| {
-            out.text(1, &table.name).text(3, chain);
+            out.text(nfta::CHAIN_TABLE, &table.name).text(nfta::CHAIN_NAME, chain);
         });
 
         let mut found = None;
@@ -173,7 +179,9 @@ impl Filter {
     pub(crate) fn identity(&self, table: Table<'_>) -> Option<(u64, usize)> {
         let mut handle = None;
         self.dump(&Batch::query(table), MAX_DATAGRAM, |message| {
-            handle = attributes::find(message, 4).and_then(<[u8]>::first_chunk).copied();
+            handle = attributes::find(message, nfta::TABLE_HANDLE)
+                .and_then(<[u8]>::first_chunk)
+                .copied();
         })
         .ok()?;
 
@@ -211,28 +219,23 @@ pub(super) struct ListedElement {
 }
 
 pub(super) fn read_elements(message: &[u8]) -> impl Iterator<Item = ListedElement> {
-    const LIST_ELEMENTS: u16 = 3;
-    const KEY: u16 = 1;
-    const DATA: u16 = 2;
-    const FLAGS: u16 = 3;
-    const KEY_END: u16 = 10;
-    const DATA_VERDICT: u16 = 2;
-    const VERDICT_CHAIN: u16 = 2;
+    let elements = attributes::find(message, nfta::SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
+    attributes::all(elements).filter_map(|(_, element)| read_element(element))
+}
+
+fn read_element(element: &[u8]) -> Option<ListedElement> {
     const INTERVAL_END: u32 = 1;
 
-    let elements = attributes::find(message, LIST_ELEMENTS).unwrap_or_default();
-    attributes::all(elements).filter_map(|(_, element)| {
-        let verdict =
-            attributes::find(element, DATA).and_then(|data| attributes::find(data, DATA_VERDICT));
-        Some(ListedElement {
-            chain: verdict
-                .and_then(|verdict| attributes::text(verdict, VERDICT_CHAIN))
-                .map(str::to_owned),
-            key: attributes::data(element, KEY)?.to_vec(),
-            is_member: attributes::number(element, FLAGS)
-                .is_none_or(|flags| flags & INTERVAL_END == 0),
-            last: attributes::data(element, KEY_END).map(<[u8]>::to_vec),
-        })
+    let chain = attributes::find(element, nfta::SET_ELEM_DATA)
+        .and_then(|data| attributes::find(data, nfta::DATA_VERDICT))
+        .and_then(|verdict| attributes::text(verdict, nfta::VERDICT_CHAIN));
+    let flags = attributes::number(element, nfta::SET_ELEM_FLAGS).unwrap_or(0);
+
+    Some(ListedElement {
+        key: attributes::data(element, nfta::SET_ELEM_KEY)?.to_vec(),
+        is_member: flags & INTERVAL_END == 0,
+        last: attributes::data(element, nfta::SET_ELEM_KEY_END).map(<[u8]>::to_vec),
+        chain: chain.map(str::to_owned),
     })
 }
 
@@ -242,17 +245,25 @@ fn join_intervals(mut elements: Vec<ListedElement>) -> Vec<Bounds> {
     elements.sort_unstable();
     let has_intervals = elements.iter().any(|element| !element.is_member);
 
-    let members = elements.iter().enumerate().filter(|(_, element)| element.is_member);
-    let bounds = members.map(|(index, element)| {
-        let last = match (&element.last, elements.get(index + 1)) {
-            (Some(last), _) => last.clone(),
-            _ if !has_intervals => element.key.clone(),
-            (None, Some(next)) => predecessor(&next.key),
-            (None, None) => vec![u8::MAX; element.key.len()],
+    let mut bounds = Vec::new();
+    for (index, element) in elements.iter().enumerate() {
+        if !element.is_member {
+            continue;
+        }
+
+        let last = if let Some(last) = &element.last {
+            last.clone()
+        } else if !has_intervals {
+            element.key.clone()
+        } else if let Some(next) = elements.get(index + 1) {
+            predecessor(&next.key)
+        } else {
+            // An interval that reaches the largest key has no end element.
+            vec![u8::MAX; element.key.len()]
         };
-        (element.key.clone(), last)
-    });
-    bounds.collect()
+        bounds.push((element.key.clone(), last));
+    }
+    bounds
 }
 
 /// Subtracts one from a big-endian number.

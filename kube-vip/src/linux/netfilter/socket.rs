@@ -103,11 +103,10 @@ impl Filter {
             self.0.recv(&mut part, 0).map_err(NetfilterError::Reach)?;
 
             let mut rest = &part[..];
-            while let Some(length) =
-                rest.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes) as usize)
-            {
+            while let Some(length_bytes) = rest.first_chunk() {
                 // The minimum keeps a malformed length of 0 from stalling the loop.
-                let message = rest.get(..length.max(4)).unwrap_or(rest);
+                let length = (u32::from_ne_bytes(*length_bytes) as usize).max(4);
+                let message = rest.get(..length).unwrap_or(rest);
                 match error_code(message) {
                     Some(0) => return Ok(()),
                     Some(code) => {
@@ -117,7 +116,7 @@ impl Filter {
                     None if is_end(message) => return Ok(()),
                     None => each(message.get(HEADERS..).unwrap_or_default()),
                 }
-                rest = rest.get(length.max(4).next_multiple_of(4)..).unwrap_or_default();
+                rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
             }
         }
     }
@@ -127,25 +126,32 @@ impl Filter {
         self.0.send(messages, 0).map_err(NetfilterError::Reach)?;
 
         // The kernel handles the request within `send`, so all replies are already queued.
-        let mut result = Err(NetfilterError::Reach(io::ErrorKind::UnexpectedEof.into()));
+        let mut is_acknowledged = false;
+        let mut first_error = None;
         loop {
             let mut answer = Vec::with_capacity(ACK_LENGTH);
             match self.0.recv(&mut answer, libc::MSG_DONTWAIT) {
                 Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return result,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => return Err(NetfilterError::Reach(error)),
             }
 
             match error_code(&answer) {
-                Some(0) if matches!(result, Err(NetfilterError::Reach(_))) => result = Ok(()),
-                // Keep the first error, since later ones may result from it.
-                Some(code) if code != 0 && !matches!(result, Err(NetfilterError::Refused(_))) => {
-                    let error = io::Error::from_raw_os_error(code.saturating_abs());
-                    result = Err(NetfilterError::Refused(error));
-                }
-                _ => {}
+                Some(0) => is_acknowledged = true,
+                // Later errors may result from the first.
+                Some(code) => first_error = first_error.or(Some(code)),
+                None => {}
             }
         }
+
+        if let Some(code) = first_error {
+            let error = io::Error::from_raw_os_error(code.saturating_abs());
+            return Err(NetfilterError::Refused(error));
+        }
+        if !is_acknowledged {
+            return Err(NetfilterError::Reach(io::ErrorKind::UnexpectedEof.into()));
+        }
+        Ok(())
     }
 }
 

@@ -9,7 +9,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 
 use super::attributes::{find, number, text};
-use super::{Filter, ListedTable, NetfilterError};
+use super::{Filter, ListedTable, NetfilterError, nfta};
 
 /// `NFNLGRP_NFTRACE`.
 const GROUP: u32 = 9;
@@ -82,7 +82,7 @@ fn parse(message: &[u8]) -> Option<TraceEvent> {
     let attributes = message.get(20..)?;
 
     let policy = number(attributes, POLICY);
-    let verdict = policy.or_else(|| number(find(attributes, VERDICT)?, 1))?;
+    let verdict = policy.or_else(|| number(find(attributes, VERDICT)?, nfta::VERDICT_CODE))?;
     // The upper bytes hold a queue number or an error number (`NF_VERDICT_MASK`).
     let verdict = (verdict & 0xff).cast_signed();
     let handle = match policy {

@@ -1,10 +1,11 @@
-//! Follows the expressions of an nftables rule. Attribute numbers are those of `enum nft_NAME_attributes`.
+//! Follows the expressions of an nftables rule.
 
 use std::rc::Rc;
 
 use super::fields::Field;
 use super::{ParsedRule, xtables};
 use crate::linux::netfilter::attributes::{all, data, find, number, text};
+use crate::linux::netfilter::nfta;
 use crate::linux::netfilter::ruleset::{Bounds, ListedSet};
 use crate::view::firewall::{Action, Region, Selector, Sources};
 
@@ -47,8 +48,8 @@ pub(crate) fn parse_rule(
     };
 
     for (_, expression) in all(expressions) {
-        let name = text(expression, 1).unwrap_or_default();
-        let body = find(expression, 2).unwrap_or_default();
+        let name = text(expression, nfta::EXPR_NAME).unwrap_or_default();
+        let body = find(expression, nfta::EXPR_DATA).unwrap_or_default();
         let is_understood = parser.expression(name, body).is_some();
         if !is_understood {
             parser.registers.clear();
@@ -66,11 +67,7 @@ pub(crate) fn parse_rule(
 
 impl Parser<'_> {
     /// Applies one expression to the registers and the selector; `None` if it is not understood.
-    ///
-    /// Attribute numbers are those of `enum nft_NAME_attributes`.
     fn expression(&mut self, name: &str, body: &[u8]) -> Option<()> {
-        const META_NFPROTO: u32 = 15;
-        const META_L4PROTO: u32 = 16;
         const OBJECT_CT_HELPER: u32 = 3;
         const FIB_BY_DESTINATION: u32 = 1 << 1;
 
@@ -79,42 +76,47 @@ impl Parser<'_> {
             "counter" | "log" | "byteorder" => {}
             "limit" | "quota" | "connlimit" => self.selector.is_conditional = true,
             "exthdr" | "numgen" | "rt" => self.registers.clear(),
-            "fib" if number(body, 3)? & FIB_BY_DESTINATION == 0 => self.registers.clear(),
+            "fib" if number(body, nfta::FIB_FLAGS)? & FIB_BY_DESTINATION == 0 => {
+                self.registers.clear();
+            }
 
             // With a source register, these write to the packet or its connection.
-            "meta" if find(body, 3).is_some() => self.selector.action = Action::Change,
-            "ct" if find(body, 4).is_some() => self.selector.action = Action::Change,
-            "payload" if find(body, 5).is_some() => self.selector.action = Action::Change,
+            "meta" if find(body, nfta::META_SREG).is_some() => {
+                self.selector.action = Action::Change;
+            }
+            "ct" if find(body, nfta::CT_SREG).is_some() => self.selector.action = Action::Change,
+            "payload" if find(body, nfta::PAYLOAD_SREG).is_some() => {
+                self.selector.action = Action::Change;
+            }
             "nat" | "masq" | "redir" | "tproxy" | "dynset" => self.selector.action = Action::Change,
             "notrack" => self.selector.action = Action::DisableTracking,
-            "objref" if number(body, 1)? == OBJECT_CT_HELPER => {
+            "objref" if number(body, nfta::OBJREF_IMM_TYPE)? == OBJECT_CT_HELPER => {
                 self.selector.action = Action::AssignHelper;
             }
             "objref" => {}
 
             "payload" => self.payload(body)?,
             "ct" => self.conntrack(body)?,
-            "meta" => {
-                let offset = self.overwrite(body, 1)?;
-                self.has_loaded_family = number(body, 2)? == META_NFPROTO;
-                if number(body, 2)? == META_L4PROTO {
-                    self.load(offset, Field::Protocol, 1);
-                }
-            }
+            "meta" => self.meta(body)?,
             "bitwise" => self.bitwise(body)?,
 
             "cmp" if follows_family => self.family(body)?,
             "cmp" => self.comparison(body)?,
-            "range" => {
-                let bounds = (data(body, 3)?.to_vec(), data(body, 4)?.to_vec());
-                self.add_condition(register(body, 1)?, &[bounds], number(body, 2)? != 0);
-            }
+            "range" => self.range(body)?,
             "lookup" => self.lookup(body)?,
-            "match" => xtables::add_match(&mut self.selector, text(body, 1)?, find(body, 3)?),
+            "match" => xtables::add_match(
+                &mut self.selector,
+                text(body, nfta::MATCH_NAME)?,
+                find(body, nfta::MATCH_INFO)?,
+            ),
 
             "immediate" => self.immediate(body)?,
             "reject" => self.selector.action = Action::Deny,
-            "target" => xtables::add_target(&mut self.selector, text(body, 1)?, find(body, 3)?),
+            "target" => xtables::add_target(
+                &mut self.selector,
+                text(body, nfta::TARGET_NAME)?,
+                find(body, nfta::TARGET_INFO)?,
+            ),
             "queue" => {
                 self.selector.action = Action::Branch;
                 self.selector.is_opaque = true;
@@ -144,10 +146,10 @@ impl Parser<'_> {
         const NETWORK: u32 = 1;
         const TRANSPORT: u32 = 2;
 
-        let offset = self.overwrite(body, 1)?;
-        let length = number(body, 4)? as usize;
-        let header = number(body, 2)?;
-        let header_offset = number(body, 3)?;
+        let offset = self.overwrite(body, nfta::PAYLOAD_DREG)?;
+        let length = number(body, nfta::PAYLOAD_LEN)? as usize;
+        let header = number(body, nfta::PAYLOAD_BASE)?;
+        let header_offset = number(body, nfta::PAYLOAD_OFFSET)?;
 
         // IPv4 has the protocol at 9 and the addresses at 12 and 16. IPv6 has them at 6, 8 and 24.
         match (header, header_offset, length) {
@@ -175,11 +177,11 @@ impl Parser<'_> {
         const DST_IP6: u32 = 22;
         const ORIGINAL: u8 = 0;
 
-        let offset = self.overwrite(body, 1)?;
-        let key = number(body, 2)?;
+        let offset = self.overwrite(body, nfta::CT_DREG)?;
+        let key = number(body, nfta::CT_KEY)?;
         self.selector.reads_nat_status |= key == STATUS;
 
-        let direction = find(body, 3);
+        let direction = find(body, nfta::CT_DIRECTION);
         let field = match (key, direction) {
             (PROTO_DST, Some([ORIGINAL])) => Field::Port,
             (DST_IP, Some([ORIGINAL])) => Field::Address4,
@@ -191,13 +193,28 @@ impl Parser<'_> {
         Some(())
     }
 
+    /// Records a `meta` expression that loads the IP version or the transport protocol.
+    fn meta(&mut self, body: &[u8]) -> Option<()> {
+        const NFPROTO: u32 = 15;
+        const L4PROTO: u32 = 16;
+
+        let offset = self.overwrite(body, nfta::META_DREG)?;
+        let key = number(body, nfta::META_KEY)?;
+        self.has_loaded_family = key == NFPROTO;
+        if key == L4PROTO {
+            self.load(offset, Field::Protocol, 1);
+        }
+        Some(())
+    }
+
     fn bitwise(&mut self, body: &[u8]) -> Option<()> {
-        let source = register(body, 1)?;
+        let source = register(body, nfta::BITWISE_SREG)?;
         let masked = self.registers.iter().find(|loaded| loaded.offset == source).cloned();
 
-        let offset = self.overwrite(body, 2)?;
+        let offset = self.overwrite(body, nfta::BITWISE_DREG)?;
         if let Some(Loaded { field, .. }) = masked {
-            self.registers.push(Loaded { offset, field, mask: data(body, 4)?.to_vec() });
+            let mask = data(body, nfta::BITWISE_MASK)?.to_vec();
+            self.registers.push(Loaded { offset, field, mask });
         }
         Some(())
     }
@@ -206,8 +223,8 @@ impl Parser<'_> {
         const EQUAL: u32 = 0;
 
         self.selector.is_conditional = true;
-        if number(body, 2)? == EQUAL {
-            self.is_ipv4 = Some(data(body, 3)? == [libc::NFPROTO_IPV4 as u8]);
+        if number(body, nfta::CMP_OP)? == EQUAL {
+            self.is_ipv4 = Some(data(body, nfta::CMP_DATA)? == [libc::NFPROTO_IPV4 as u8]);
         }
         Some(())
     }
@@ -219,15 +236,27 @@ impl Parser<'_> {
         const LESS: u32 = 2;
         const AT_MOST: u32 = 3;
 
-        let value = data(body, 3)?.to_vec();
+        let value = data(body, nfta::CMP_DATA)?.to_vec();
         let length = value.len();
-        let operator = number(body, 2)?;
+        let operator = number(body, nfta::CMP_OP)?;
         let bounds = match operator {
             EQUAL | DIFFERENT => (value.clone(), value),
             LESS | AT_MOST => (vec![0; length], value),
             _ => (value, vec![u8::MAX; length]),
         };
-        self.add_condition(register(body, 1)?, &[bounds], operator == DIFFERENT);
+        self.add_condition(register(body, nfta::CMP_SREG)?, &[bounds], operator == DIFFERENT);
+        Some(())
+    }
+
+    /// Adds a `range` expression as a condition.
+    fn range(&mut self, body: &[u8]) -> Option<()> {
+        const WITHIN: u32 = 0;
+
+        let first = data(body, nfta::RANGE_FROM_DATA)?.to_vec();
+        let last = data(body, nfta::RANGE_TO_DATA)?.to_vec();
+        let offset = register(body, nfta::RANGE_SREG)?;
+        let is_negated = number(body, nfta::RANGE_OP)? != WITHIN;
+        self.add_condition(offset, &[(first, last)], is_negated);
         Some(())
     }
 
@@ -236,10 +265,11 @@ impl Parser<'_> {
         const INVERTED: u32 = 1;
         const VERDICT_REGISTER: u32 = 0;
 
-        let name = text(body, 1)?;
-        let offset = register(body, 2)?;
-        let is_negated = number(body, 5).is_some_and(|flags| flags & INVERTED != 0);
-        let is_verdict_map = number(body, 3) == Some(VERDICT_REGISTER);
+        let name = text(body, nfta::LOOKUP_SET)?;
+        let offset = register(body, nfta::LOOKUP_SREG)?;
+        let is_negated =
+            number(body, nfta::LOOKUP_FLAGS).is_some_and(|flags| flags & INVERTED != 0);
+        let is_verdict_map = number(body, nfta::LOOKUP_DREG) == Some(VERDICT_REGISTER);
         let is_anonymous = name.starts_with("__");
 
         let fields = self.fields_from(offset);
@@ -266,15 +296,15 @@ impl Parser<'_> {
         const DROP: u32 = 0;
         const ACCEPT: u32 = 1;
 
-        let Some(verdict) = find(find(body, 2)?, 2) else {
-            return self.overwrite(body, 1).map(drop);
+        let Some(verdict) = find(find(body, nfta::IMMEDIATE_DATA)?, nfta::DATA_VERDICT) else {
+            return self.overwrite(body, nfta::IMMEDIATE_DREG).map(drop);
         };
-        self.selector.action = match number(verdict, 1)? {
+        self.selector.action = match number(verdict, nfta::VERDICT_CODE)? {
             DROP => Action::Deny,
             ACCEPT => Action::Accept,
             _ => Action::Branch,
         };
-        self.targets.extend(text(verdict, 2).map(str::to_owned));
+        self.targets.extend(text(verdict, nfta::VERDICT_CHAIN).map(str::to_owned));
         Some(())
     }
 
@@ -309,8 +339,8 @@ impl Parser<'_> {
         for (first, last) in values.iter().take(MAX_REGIONS) {
             let mut region = Region::default();
             for Loaded { offset, field, mask } in &fields {
-                let [first, last] =
-                    [first, last].map(|bytes| bytes.get(*offset..).unwrap_or_default());
+                let first = first.get(*offset..).unwrap_or_default();
+                let last = last.get(*offset..).unwrap_or_default();
                 field.limit(&mut region, first, last, mask);
             }
             regions.push(region);

@@ -26,11 +26,14 @@ pub(in crate::linux::netfilter) fn parse_entry(
 ) -> Option<Selector> {
     let mut selector = parse_addresses(ip, is_ipv4)?;
     loop {
-        let (extension, rest) = extensions.split_at_checked(short(extensions, 0)?.into())?;
+        // A header has a 16-bit size, and then the name.
+        let size = short(extensions, 0)?;
+        let (extension, rest) = extensions.split_at_checked(size.into())?;
         let name = CStr::from_bytes_until_nul(extension.get(2..)?).ok()?.to_str().ok()?;
         let info = extension.get(HEADER..)?;
 
-        if rest.is_empty() {
+        let is_target = rest.is_empty();
+        if is_target {
             add_target(&mut selector, name, info);
             return Some(selector);
         }
@@ -46,8 +49,10 @@ fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     const INVERTED_PROTOCOL: u8 = 0x40;
 
     let field = if is_ipv4 { Field::Address4 } else { Field::Address6 };
-    let protocol = short(ip, if is_ipv4 { 80 } else { 128 })? as u8;
-    let inverted = *ip.get(if is_ipv4 { 83 } else { 132 })?;
+    let protocol_offset = if is_ipv4 { 80 } else { 128 };
+    let inversion_offset = if is_ipv4 { 83 } else { 132 };
+    let protocol = short(ip, protocol_offset)? as u8;
+    let inverted = *ip.get(inversion_offset)?;
 
     // The structure begins with the source, the destination, and a mask for each.
     let mut fields = ip.chunks(field.length());
@@ -117,13 +122,16 @@ fn add_ports(selector: &mut Selector, name: &str, info: &[u8]) -> Option<()> {
     const TCP_INVERSION: usize = 11;
     const UDP_INVERSION: usize = 8;
     const MULTIPORT_INVERSION: usize = 47;
+    // The offsets of the range of destination ports, for both TCP and UDP.
+    const FIRST_PORT: usize = 4;
+    const LAST_PORT: usize = 6;
 
     let ranges = match name {
         "tcp" if info.get(TCP_INVERSION)? & INVERTED == 0 => {
-            vec![short(info, 4)?..=short(info, 6)?]
+            vec![short(info, FIRST_PORT)?..=short(info, LAST_PORT)?]
         }
         "udp" if info.get(UDP_INVERSION)? & INVERTED == 0 => {
-            vec![short(info, 4)?..=short(info, 6)?]
+            vec![short(info, FIRST_PORT)?..=short(info, LAST_PORT)?]
         }
         "multiport" if *info.first()? == SOURCE_PORTS => return Some(()),
         "multiport" if *info.get(MULTIPORT_INVERSION)? == 0 => listed_ports(info)?,
@@ -173,9 +181,18 @@ fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
     const ORIGINAL_PORT: u16 = 1 << 9;
     const STATE_DNAT: u16 = 1 << 7;
 
-    let flags = short(info, 146)?;
-    let inverted = short(info, 148)?;
-    let states = short(info, 150)?;
+    // The offsets of the structure's fields.
+    const ORIGDST_ADDR: usize = 32;
+    const ORIGDST_MASK: usize = 48;
+    const ORIGDST_PORT: usize = 140;
+    const MATCH_FLAGS: usize = 146;
+    const INVERT_FLAGS: usize = 148;
+    const STATE_MASK: usize = 150;
+    const ORIGDST_PORT_HIGH: usize = 156;
+
+    let flags = short(info, MATCH_FLAGS)?;
+    let inverted = short(info, INVERT_FLAGS)?;
+    let states = short(info, STATE_MASK)?;
     selector.reads_nat_status |= states & STATE_DNAT != 0;
     if flags & (ORIGINAL_ADDRESS | ORIGINAL_PORT) == 0 {
         return Some(());
@@ -186,13 +203,14 @@ fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
 
     let mut region = Region::default();
     if flags & ORIGINAL_ADDRESS != 0 {
+        let address = &info[ORIGDST_ADDR..][..16];
+        let mask = &info[ORIGDST_MASK..][..16];
         // The structure does not name its family. A prefix of at most 32 bits is taken for IPv4.
-        let (address, mask) = info[32..64].split_at(16);
         let field = if is_set(&address[4..]) { Field::Address6 } else { Field::Address4 };
         field.limit(&mut region, address, address, mask);
     }
     if flags & ORIGINAL_PORT != 0 {
-        region.ports = Some(short(info, 140)?..=short(info, 156)?);
+        region.ports = Some(short(info, ORIGDST_PORT)?..=short(info, ORIGDST_PORT_HIGH)?);
     }
     selector.destinations.push([region].into());
     Some(())
