@@ -123,10 +123,10 @@ pub(crate) fn decode(
     let (renew, rebind, association_options) = ours.unwrap_or_default();
     // The address with the longest preferred lifetime wins.
     let best = find(association_options, OptionCode::IAAddr).filter_map(address).max();
-    let status = failure(options).or(failure(association_options));
+    let failure_status = failure(options).or(failure(association_options));
 
-    if status.is_none()
-        && let Some((_, lifetime, address)) = best
+    if failure_status.is_none()
+        && let Some((_preferred_lifetime, lifetime, address)) = best
         && lifetime > 0
     {
         let offer = Offer { address, server, lifetime, renew, rebind };
@@ -134,10 +134,10 @@ pub(crate) fn decode(
     }
 
     let is_withdrawn = best.is_some_and(|(_, lifetime, _)| lifetime == 0);
-    if !is_offer && (is_withdrawn || status == Some(Status::NotOnLink)) {
+    if !is_offer && (is_withdrawn || failure_status == Some(Status::NotOnLink)) {
         return Ok(Some(Reply::Nak(server)));
     }
-    match status.unwrap_or(Status::NoAddrsAvail) {
+    match failure_status.unwrap_or(Status::NoAddrsAvail) {
         Status::NoBinding => Ok(Some(Reply::NoBinding)),
         status => Err(Error::Status(format!("{status:?}"))),
     }

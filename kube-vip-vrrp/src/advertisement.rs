@@ -229,7 +229,8 @@ pub(crate) mod tests {
         let ipv6 =
             Advertisement { addresses: vec!["fd00::1".parse().unwrap()], ..keepalived.clone() };
         for sent in [version_2(), v3, keepalived, ipv6] {
-            let (source, group) = (sent.addresses[0], multicast_group(sent.addresses[0]));
+            let source = sent.addresses[0];
+            let group = multicast_group(sent.addresses[0]);
             let packet = sent.encode(source, group);
             assert_eq!(Advertisement::decode(&packet, source, group), Ok(sent));
             for bit in 0..8 * packet.len() {

@@ -226,7 +226,7 @@ impl Router {
                 let master_down_at = now + self.settings.interval;
                 *backup =
                     Backup { master: None, master_down_at, outranks_since: None, is_ready: true };
-                (!self.is_held).then(|| self.claim(None, now))
+                if self.is_held { None } else { Some(self.claim(None, now)) }
             }
             Role::Master(master) => {
                 // The wait for rivals is over, so this router starts to answer for the addresses.
@@ -271,7 +271,10 @@ impl Router {
                 let delay = own.preempt_delay?.max(interval / 2);
                 let preempts_at = outranks_since? + delay;
                 backup.is_ready = now >= preempts_at;
-                (backup.is_ready && !self.is_held).then(|| self.claim(Some(source), now))
+                if !backup.is_ready || self.is_held {
+                    return None;
+                }
+                Some(self.claim(Some(source), now))
             }
             Role::Master(_) if priority != RESIGNED && sender_wins => {
                 self.role = Role::Backup(follower);

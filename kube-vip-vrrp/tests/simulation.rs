@@ -69,7 +69,8 @@ impl Link {
                 interval: Duration::from_millis(INTERVAL_MS),
                 preempt_delay: preempt_delay_ms.map(Duration::from_millis),
             };
-            let (router, lease_end) = (Some(Router::new(settings, Duration::ZERO)), Duration::ZERO);
+            let router = Some(Router::new(settings, Duration::ZERO));
+            let lease_end = Duration::ZERO;
             Host {
                 settings,
                 router,

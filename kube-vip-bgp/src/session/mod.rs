@@ -372,15 +372,15 @@ impl Session {
     /// Validates the router's OPEN, and either confirms it with a KEEPALIVE or ends the session.
     fn handle_open(&mut self, open: Open, now: Instant) {
         let Settings { local_as, router_id, remote_as, hold_time, .. } = self.settings;
-        if remote_as == Some(ANY_EXTERNAL_AS) {
-            if open.asn == local_as {
+        match remote_as {
+            Some(ANY_EXTERNAL_AS) if open.asn == local_as => {
                 return self.close(Notification::BAD_AS);
             }
-        } else if let Some(expected) = remote_as
-            && expected != open.asn
-        {
-            let end = End::OtherAs { found: open.asn, expected };
-            return self.fail(end, Notification::BAD_AS, &[]);
+            Some(expected) if expected != ANY_EXTERNAL_AS && expected != open.asn => {
+                let end = End::OtherAs { found: open.asn, expected };
+                return self.fail(end, Notification::BAD_AS, &[]);
+            }
+            _ => {}
         }
 
         // AS 0 is reserved (RFC 7607 §2).

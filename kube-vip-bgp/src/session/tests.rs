@@ -105,7 +105,8 @@ impl Link {
         while !self.session.output().is_empty() {
             let bytes = self.session.output().to_vec();
             let (_, length) = parameters().decode_message_head(&bytes).unwrap();
-            let (kind, body) = (bytes[HEADER - 1], &bytes[HEADER..HEADER + length]);
+            let kind = bytes[HEADER - 1];
+            let body = &bytes[HEADER..HEADER + length];
             assert!(HEADER + length <= 4096);
             let is_legible = self.session.remote.as_ref().is_some_and(|it| it.four_octet_as);
             if kind == 2 && is_legible && self.session.next_hops.link_local.is_none() {
@@ -120,7 +121,8 @@ impl Link {
     fn learn(&mut self, body: &[u8]) {
         let mut update = BgpUpdateMessage::new();
         update.decode_from(&parameters(), body).unwrap();
-        let (mut come, mut gone) = (hosts(&update.updates), hosts(&update.withdraws));
+        let mut come = hosts(&update.updates);
+        let mut gone = hosts(&update.withdraws);
         let mut chosen = Attributes::default();
         for attribute in &update.attrs {
             match attribute {

@@ -318,16 +318,22 @@ impl Client {
             State::Reclaiming(_) if self.sent > 0 => self.revoke_and_search(now),
             State::Declining(_) if self.sent > 0 => self.fail_attempt(now),
             State::Selecting | State::Requesting(_) if self.sent == TRANSMISSIONS => {
-                self.fail_attempt(now);
-                self.error = Some(Error::Timeout);
-                let is_limited = self.options.attempts > 0;
-                if is_limited && self.failures >= self.options.attempts {
-                    self.error = Some(Error::GaveUp(self.options.attempts));
-                    self.failures = 0;
-                    self.next_at = now + GIVE_UP_FOR;
-                }
+                self.fail_unanswered_attempt(now);
             }
             _ => {}
+        }
+    }
+
+    /// Records that no server has answered, and pauses for [`GIVE_UP_FOR`] once the attempts are used up.
+    fn fail_unanswered_attempt(&mut self, now: Duration) {
+        self.fail_attempt(now);
+        self.error = Some(Error::Timeout);
+
+        let is_limited = self.options.attempts > 0;
+        if is_limited && self.failures >= self.options.attempts {
+            self.error = Some(Error::GaveUp(self.options.attempts));
+            self.failures = 0;
+            self.next_at = now + GIVE_UP_FOR;
         }
     }
 

@@ -59,7 +59,8 @@ fn a_new_client_pauses_after_its_attempts() {
 
 #[test]
 fn repeated_declines_back_off() {
-    let (mut client, offer) = (client(None), offer(7, 1));
+    let mut client = client(None);
+    let offer = offer(7, 1);
     for now in [0, 10, 30, 70] {
         assert_eq!(run(&mut client, now), [(now, Discover)]);
         acknowledge(&mut client, &offer, now);
@@ -72,7 +73,8 @@ fn repeated_declines_back_off() {
 
 #[test]
 fn an_unconfirmed_address_survives_a_second_server() {
-    let (ours, other) = (offer(7, 1), offer(9, 2));
+    let ours = offer(7, 1);
+    let other = offer(9, 2);
     let mut client = client(Some(Lease::unconfirmed(ours.address, at(60))));
     assert_eq!(run(&mut client, 0), [(0, Discover)]);
     client.receive(Reply::Offer(other.clone()), at(0));

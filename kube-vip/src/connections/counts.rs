@@ -113,9 +113,9 @@ struct History {
     sums: [Sums; TIMEOUT_INTERVALS + 1],
     totals: HandshakeStatus,
     streak: Option<Streak>,
-    /// The last success and the last failure, within [`MEMORY`].
-    accepted: Option<Instant>,
-    failed: Option<Instant>,
+    /// Both are forgotten after [`MEMORY`].
+    last_success: Option<Instant>,
+    last_failure: Option<Instant>,
     silence: UdpSilence,
 }
 
@@ -198,12 +198,12 @@ impl Counts {
     }
 
     pub(super) fn traffic(&self, backend: &TransportAddr) -> Option<Traffic> {
-        let History { streak, accepted, failed, .. } = self.backends.get(backend)?;
+        let History { streak, last_success, last_failure, .. } = self.backends.get(backend)?;
         if let Some(failures) = streak.and_then(Streak::traffic) {
             return Some(failures);
         }
 
-        let is_flawless = accepted.is_some() && failed.is_none();
+        let is_flawless = last_success.is_some() && last_failure.is_none();
         is_flawless.then_some(Traffic::Accepted)
     }
 
@@ -289,7 +289,7 @@ impl History {
             streak.repeated += delta(old.retried, new.retried);
         }
         if self.totals.accepted > before.accepted {
-            self.accepted = self.accepted.max(Some(now));
+            self.last_success = self.last_success.max(Some(now));
         }
 
         self.forget_outdated(now);
@@ -314,7 +314,7 @@ impl History {
         let newly_incomplete = self.totals.incomplete - before.incomplete;
         let newly_refused = self.totals.refused - before.refused;
         if newly_refused + newly_unanswered + newly_incomplete > 0 {
-            self.failed = Some(now);
+            self.last_failure = Some(now);
             let streak = self.streak.get_or_insert(Streak::new(now));
             streak.refused += newly_refused;
             streak.unanswered += newly_unanswered;
@@ -326,7 +326,7 @@ impl History {
 
     /// Forgets the outcomes that are older than [`MEMORY`], and ends the streak if a handshake was completed lately.
     fn forget_outdated(&mut self, now: Instant) {
-        for time in [&mut self.accepted, &mut self.failed] {
+        for time in [&mut self.last_success, &mut self.last_failure] {
             time.take_if(|time| *time + MEMORY <= now);
         }
 
@@ -338,18 +338,22 @@ impl History {
     /// What the last two intervals suggest about the backend; `None` if they are inconclusive.
     fn sign(&self) -> Option<Sign> {
         let [now, last, earlier, ..] = self.sums;
+        let opened = now.opened - last.opened;
         let answered = now.answered - last.answered;
+        let refused = now.refused - last.refused;
+
         // A handshake of the interval before may have got its outcome in either interval.
+        let opened_before = last.opened - earlier.opened;
         let outcomes = now.answered + now.refused - earlier.answered - earlier.refused;
 
-        if now.refused - last.refused > answered {
+        if refused > answered {
             Some(Sign::Refuses)
-        } else if last.opened - earlier.opened > 2 * outcomes {
+        } else if opened_before > 2 * outcomes {
             Some(Sign::Ignores)
         } else if now.withheld > last.withheld {
             // Its answers may be older than its refusal.
             None
-        } else if 2 * answered > now.opened - last.opened {
+        } else if 2 * answered > opened {
             Some(Sign::Answers)
         } else {
             None

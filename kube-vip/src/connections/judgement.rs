@@ -80,18 +80,27 @@ pub(super) fn compare(all: &mut BTreeMap<SocketAddr, Judgement>, mut limit: Opti
     for (address, Judgement { evidence, stands_out, effect, .. }) in all {
         *stands_out = baseline.stands_out(&evidence.verdict);
         evidence.verdict = revised_verdict(evidence, *stands_out, unreachable.get(address));
-        *effect = match (&evidence.verdict, &mut limit) {
-            (Verdict::NeedsProxy(_), _) if unreachable.contains_key(address) => Effect::CutOff,
-            // The limit protects against overload, but an overloaded server does not close its port.
-            (Verdict::Fails(Fault::Refused), Some(_)) if *stands_out => Effect::Excluded,
-            (Verdict::Fails(_), Some(0)) if *stands_out => Effect::OverLimit,
-            (Verdict::Fails(_), Some(limit)) if *stands_out => {
-                *limit -= 1;
-                Effect::Excluded
-            }
+        *effect = match &evidence.verdict {
+            Verdict::NeedsProxy(_) if unreachable.contains_key(address) => Effect::CutOff,
+            Verdict::Fails(fault) if *stands_out => take_exclusion(fault, &mut limit),
             _ => Effect::None,
         };
     }
+}
+
+/// Excludes a failing backend if the `remaining` number of exclusions allows that, and counts it.
+fn take_exclusion(fault: &Fault, remaining: &mut Option<usize>) -> Effect {
+    let Some(remaining) = remaining else { return Effect::None };
+
+    // The limit protects against overload, but an overloaded server does not close its port.
+    if *fault == Fault::Refused {
+        return Effect::Excluded;
+    }
+    if *remaining == 0 {
+        return Effect::OverLimit;
+    }
+    *remaining -= 1;
+    Effect::Excluded
 }
 
 /// Corrects a probe's verdict by what clients and other nodes have seen.
@@ -234,7 +243,7 @@ pub(super) fn traffic_finding(
     traffic: Traffic,
     stands_out: bool,
 ) -> Option<Condition> {
-    let (amount, evidence, fix) = match traffic {
+    let (amount, message, remedy) = match traffic {
         Traffic::Accepted | Traffic::Refused => return None,
         Traffic::Unanswered { amount, .. } => (
             amount,
@@ -250,14 +259,14 @@ pub(super) fn traffic_finding(
         ),
     };
 
-    let mut fix = fix.to_owned();
+    let mut remedy = remedy.to_owned();
     if matches!(traffic, Traffic::Incomplete(_))
         && let Some((namespace, name)) = name.split_once('/')
     {
-        fix += ". Or let kube-proxy reply through the owner: ";
-        fix += &announce_only_command(namespace, name);
+        remedy += ". Or let kube-proxy reply through the owner: ";
+        remedy += &announce_only_command(namespace, name);
     }
 
     let is_error = stands_out && amount != Amount::Few;
-    Some(Code::HandshakesFail.condition(backend, evidence, fix).error_if(is_error))
+    Some(Code::HandshakesFail.condition(backend, message, remedy).error_if(is_error))
 }

@@ -134,23 +134,31 @@ pub(super) async fn behind_proxy(
         return verdict.into();
     }
 
-    let remote = inputs
-        .backends(port)
-        .into_values()
-        .filter(|other| other.is_pod && other.route == Route::Peer);
-    // Later entries replace earlier ones, so each node is represented by its first Pod.
-    let by_node: BTreeMap<_, _> = remote.rev().map(|pod| (pod.node, pod.address)).collect();
-    let unrouted = by_node.values().find(|pod| !forwarding::has_route(pod.ip()));
+    let mut first_pod_by_node = BTreeMap::new();
+    for other in inputs.backends(port).into_values() {
+        if other.is_pod && other.route == Route::Peer {
+            first_pod_by_node.entry(other.node).or_insert(other.address);
+        }
+    }
+    let pods: Vec<SocketAddr> = first_pod_by_node.into_values().collect();
+
+    let unrouted = pods.iter().find(|pod| !forwarding::has_route(pod.ip()));
     if let Some(pod) = unrouted
         && verdict.failure().is_none()
     {
         return Verdict::Fails(Fault::NoRouteTo(pod.ip())).into();
     }
 
-    let probes: Vec<_> = by_node.values().take(SAMPLES).map(|pod| tcp(*pod, None, false)).collect();
-    let results = by_node.into_values().zip(join_all(probes).await);
-    let silent = results.filter(|(_, result)| is_silent(result));
-    Evidence { unreachable: silent.map(|(pod, _)| pod).collect(), ..verdict.into() }
+    let probes: Vec<_> = pods.iter().take(SAMPLES).map(|pod| tcp(*pod, None, false)).collect();
+    let results = join_all(probes).await;
+
+    let mut unreachable = Vec::new();
+    for (pod, result) in pods.into_iter().zip(results) {
+        if is_silent(&result) {
+            unreachable.push(pod);
+        }
+    }
+    Evidence { unreachable, ..verdict.into() }
 }
 
 /// Makes staggered connection attempts, and succeeds if any does.

@@ -153,8 +153,11 @@ impl Tracer<'_> {
     fn judge_stand_ins(&self, case: &mut Case<'_>, fates: &[Fate]) -> Verdict {
         let fates: Vec<_> =
             fates.chunks(case.attempts_per_client()).filter_map(worst_fate).collect();
-        case.is_lost = !fates.iter().any(has_passed)
-            && matches!(fates.first(), Some(Fate::Lost(to)) if case.is_forwarded(*to));
+        let has_any_passed = fates.iter().any(has_passed);
+        case.is_lost = match fates.first() {
+            Some(Fate::Lost(to)) => !has_any_passed && case.is_forwarded(*to),
+            _ => false,
+        };
 
         match self.verdict(case, &fates) {
             Verdict::Fails(fault) => case.failure(fault),
@@ -286,7 +289,6 @@ impl Tracer<'_> {
 
     /// A packet as the balancer passes it to the kernel.
     fn direct(&self, case: &Case<'_>, client: IpAddr) -> Attempt {
-        let protocol = if case.port.is_udp() { Port::Udp } else { Port::Tcp };
         let uplink = match case.uplink {
             Some((_, link)) if self.inputs.has_programs => Some((link.index, link.mac)),
             _ => None,
@@ -296,7 +298,10 @@ impl Tracer<'_> {
             let label = Some(label_of(case.backend.address));
             return Attempt { client, destination: case.port, uplink, label };
         }
-        Attempt { client, destination: protocol(case.backend.address), uplink, label: None }
+
+        let backend = case.backend.address;
+        let destination = if case.port.is_udp() { Port::Udp(backend) } else { Port::Tcp(backend) };
+        Attempt { client, destination, uplink, label: None }
     }
 
     /// Attempts through the service proxy, for a Pod that a firewall blocks.
@@ -410,8 +415,10 @@ impl Tracer<'_> {
         }
 
         let names_port = |port: u16| rule.ports().any(|range| range.contains(&port));
-        names_port(case.backend.address.port())
-            || (names_port(case.port.address().port()) && self.inputs.uses_netfilter(case.port))
+        let backend_port = case.backend.address.port();
+        let frontend_port = case.port.address().port();
+        names_port(backend_port)
+            || (names_port(frontend_port) && self.inputs.uses_netfilter(case.port))
     }
 
     /// What keeps clients behind a router from a local backend that some stand-in has reached.
@@ -421,24 +428,24 @@ impl Tracer<'_> {
         }
 
         let mut client_fates = case.clients.iter().zip(fates);
-        match client_fates.find(|(client, _)| [REMOTE4, REMOTE6].contains(client)) {
-            // The remote stand-in is used only if this host has a route to it.
-            None => Some(Fault::NoDefaultRoute),
-            Some((_, Fate::Answered(_, index))) if !self.inputs.reply_devices.contains(index) => {
+        let remote = client_fates.find(|(client, _)| [REMOTE4, REMOTE6].contains(client));
+        // The remote stand-in is used only if this host has a route to it.
+        let Some((client, fate)) = remote else { return Some(Fault::NoDefaultRoute) };
+
+        match fate {
+            Fate::Answered(_, index) if !self.inputs.reply_devices.contains(index) => {
                 let (name, _) = self.links.iter().find(|(_, link)| link.index == *index)?;
                 Some(Fault::Untranslated(name.clone()))
             }
-            Some((_, Fate::Dropped { table, chain, rule, .. }))
-                if !is_managed(&table.name, chain) =>
-            {
+            Fate::Dropped { table, chain, rule, .. } if !is_managed(&table.name, chain) => {
                 Some(Fault::Firewall(Rule::new(table, chain, *rule, Packets::Routed)))
             }
-            Some((_, Fate::Unanswered)) if case.backend.is_pod => Some(Fault::Policy),
-            Some((IpAddr::V4(_), Fate::Lost(_))) => {
+            Fate::Unanswered if case.backend.is_pod => Some(Fault::Policy),
+            Fate::Lost(_) if client.is_ipv4() => {
                 let strict = reverse_path::strict(case.uplink.map(|(name, _)| name).into_iter());
                 strict.first().map(|name| Fault::ReversePath((*name).clone()))
             }
-            Some(_) => None,
+            _ => None,
         }
     }
 }

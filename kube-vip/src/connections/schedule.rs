@@ -199,22 +199,26 @@ impl Entry {
     /// Combines the results of the listener probe and of the trace; `None` while they allow no verdict.
     fn evidence(&self) -> Option<Evidence> {
         let evidence = match (&self.listener.result, &self.path.result) {
-            // A rule that stops the host's own connections too is the more precise cause.
-            (Some(Err(_)), Some(path))
-                if !self.backend.is_pod
-                    && matches!(path.verdict, Verdict::Fails(Fault::Firewall(_))) =>
-            {
-                path.clone()
+            (Some(Err(fault)), Some(path)) => {
+                // A rule that stops the host's own connections too is the more precise cause.
+                let meets_firewall = matches!(path.verdict, Verdict::Fails(Fault::Firewall(_)));
+                if meets_firewall && !self.backend.is_pod {
+                    path.clone()
+                } else {
+                    Verdict::Fails(fault.clone()).into()
+                }
             }
-            (Some(Err(fault)), _) => Verdict::Fails(fault.clone()).into(),
+            (Some(Err(fault)), None) => Verdict::Fails(fault.clone()).into(),
             (Some(Ok(())), Some(path)) => path.clone(),
             (Some(Ok(())), None) => Verdict::Listens.into(),
-            (None, Some(path))
-                if self.listener.phase == Phase::Idle || path.verdict.failure().is_some() =>
-            {
+            (None, Some(path)) => {
+                let awaits_listener = self.listener.phase != Phase::Idle;
+                if awaits_listener && path.verdict.failure().is_none() {
+                    return None;
+                }
                 path.clone()
             }
-            (None, _) => return None,
+            (None, None) => return None,
         };
         Some(Evidence { traffic: self.traffic.or(evidence.traffic), ..evidence })
     }
@@ -321,9 +325,13 @@ impl Schedule {
         entry.refresh_probes(port, backend.route, reason, now);
         entry.record_reason(reason, now);
 
+        if !entry.is_alarm() {
+            return !entry.is_pending();
+        }
+        // A failure is a result, but `doctor` needs one from after its request.
         match reason {
-            Reason::Request(since) if entry.is_alarm() => since <= entry.failure_time(),
-            _ => !entry.is_pending() || entry.is_alarm(),
+            Reason::Request(since) => since <= entry.failure_time(),
+            _ => true,
         }
     }
 
@@ -408,9 +416,15 @@ impl Schedule {
             }
         }
         self.0.retain(|target, entry| {
-            own.get(target) == Some(&entry.backend) && (now < entry.expires || entry.is_alarm())
+            let is_unchanged = own.get(target) == Some(&entry.backend);
+            is_unchanged && (now < entry.expires || entry.is_alarm())
         });
 
+        self.repeat_probes(now);
+    }
+
+    /// Schedules the next probe of each backend with a withheld refusal or an alarm, once its pause is over.
+    fn repeat_probes(&mut self, now: Instant) {
         for entry in self.0.values_mut().filter(|entry| entry.is_urgent) {
             entry.listener.refresh(URGENT_INTERVAL, now);
         }

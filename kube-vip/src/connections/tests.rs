@@ -113,7 +113,9 @@ fn a_long_report_is_cut_to_one_message() {
 
 #[test]
 fn a_failing_backend_is_probed_until_it_answers_a_probe_or_a_client() {
-    let (inputs, mut schedule, mut now) = (inputs(), Schedule::default(), Instant::now());
+    let inputs = inputs();
+    let mut schedule = Schedule::default();
+    let mut now = Instant::now();
     let backend = inputs.backends(port())[&address(0)];
     schedule.request_probes(port(), backend, Reason::Counts(Sign::Refuses), now);
     assert!(schedule.verdicts().is_empty());
@@ -195,8 +197,9 @@ fn an_excluded_backend_is_probed_each_minute_and_at_once_when_another_fails() {
 
 /// Feeds increments of opened, answered, completed and refused to counters that are about to wrap.
 fn count(increments: &[[u32; 4]]) -> (Vec<Option<Sign>>, [u64; 4]) {
-    let (backend, mut counts, mut raw) =
-        (port().backend_address(address(0)), Counts::default(), Handshakes::default());
+    let backend = port().backend_address(address(0));
+    let mut counts = Counts::default();
+    let mut raw = Handshakes::default();
     let mut read = |increments: &[u32; 4]| {
         let fields = [&mut raw.opened, &mut raw.answered, &mut raw.completed, &mut raw.refused];
         fields.into_iter().zip(increments).for_each(|(field, it)| *field = field.wrapping_add(*it));

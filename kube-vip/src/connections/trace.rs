@@ -131,10 +131,11 @@ fn add_rules<'a>(
     const ACKNOWLEDGEMENT_OFFSET: u32 = 8;
     const UDP_PAYLOAD_OFFSET: u32 = 8;
 
-    let [number, next] = [number, number.wrapping_add(1)].map(u32::to_be_bytes);
-    let syn = match_segment(&[TCP], SEQUENCE_OFFSET, &number);
-    let reply = match_segment(&[TCP], ACKNOWLEDGEMENT_OFFSET, &next);
-    let datagram = match_segment(&[UDP], UDP_PAYLOAD_OFFSET, &number);
+    let marker = number.to_be_bytes();
+    let acknowledgement = number.wrapping_add(1).to_be_bytes();
+    let syn = match_segment(&[TCP], SEQUENCE_OFFSET, &marker);
+    let reply = match_segment(&[TCP], ACKNOWLEDGEMENT_OFFSET, &acknowledgement);
+    let datagram = match_segment(&[UDP], UDP_PAYLOAD_OFFSET, &marker);
 
     recreate_table(batch, table);
 

@@ -273,8 +273,11 @@ impl Verdicts {
             // All backends refuse, so those that only a TCP check has kept out take their place.
             let reserves = inputs.reserves(port);
             for (address, backend) in &mut backends {
-                backend.excluded &= !reserves.contains(address);
-                backend.excluded |= self.verdict(port, *address).is_some();
+                if self.verdict(port, *address).is_some() {
+                    backend.excluded = true;
+                } else if reserves.contains(address) {
+                    backend.excluded = false;
+                }
             }
         } else if judgements.values().any(|judgement| judgement.effect == Effect::Excluded) {
             for (address, backend) in &mut backends {

@@ -41,8 +41,8 @@ impl Driver for Conntrack {
     /// Deletes the entries that the new plan makes stale, and notes the ports that need later sweeps.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         self.flush(transition, outcome);
-        self.find_new_udp_ports(transition);
-        self.find_returned_ports(transition);
+        self.record_new_udp_ports(transition);
+        self.record_returned_ports(transition);
 
         let delegated = newly_delegated_ports(transition);
         if !delegated.is_empty() {
@@ -114,45 +114,51 @@ impl Conntrack {
 
         // For a VIP with egress, its Service decides which entries are deleted.
         netfilter::delete_connections(&flushed, |flow| {
-            let mut services = transition.config.egress.services.values();
-            let egress =
-                services.find(|egress| egress.vips.iter().any(|vip| flow.addresses.contains(vip)));
-            egress
-                .is_none_or(|egress| egress.flushes(flow.protocol, flow.addresses[0], flow.target))
+            let [client, ..] = flow.addresses;
+            for egress in transition.config.egress.services.values() {
+                if egress.vips.iter().any(|vip| flow.addresses.contains(vip)) {
+                    return egress.flushes(flow.protocol, client, flow.target);
+                }
+            }
+            true
         });
     }
 
     /// Notes when a TCP port returns from the service proxy to the eBPF programs, and forgets one that is delegated
     /// again.
-    fn find_returned_ports(&mut self, transition: &Transition<'_>) {
+    fn record_returned_ports(&mut self, transition: &Transition<'_>) {
         for change in
             transition.from.dataplane.frontends.changes(&transition.to.dataplane.frontends)
         {
             let (vip, port, Protocol::Tcp) = *change.key else { continue };
             let port = SocketAddr::new(vip, port);
+            let Some(new) = change.new else { continue };
 
-            if change.new.is_some_and(|new| new.delegated.is_some()) {
+            let was_delegated = change.old.is_some_and(|old| old.delegated.is_some());
+            if new.delegated.is_some() {
                 self.returned_ports.remove(&port);
-            } else if transition.has_programs
-                && change.new.is_some()
-                && change.old.is_some_and(|old| old.delegated.is_some())
-            {
+            } else if was_delegated && transition.has_programs {
                 self.returned_ports.insert(port, Instant::now());
             }
         }
     }
 
     /// Notes the UDP ports that are new, or whose address is new to this host, if the service proxy serves them.
-    fn find_new_udp_ports(&mut self, transition: &Transition<'_>) {
+    fn record_new_udp_ports(&mut self, transition: &Transition<'_>) {
         let ports = &transition.view.ports;
         let before = std::mem::replace(&mut self.ports, ports.clone());
 
         let created = before.changes(ports).filter(|change| change.old.is_none());
         let mut candidates: Vec<TransportAddr> = created.map(|change| *change.key).collect();
         for held in transition.to.addresses.difference(&transition.from.addresses) {
-            let ports_from_here =
-                ports.starting_at(&(held.address, 0, Protocol::Tcp)).map(|(port, _)| *port);
-            candidates.extend(ports_from_here.take_while(|(address, ..)| *address == held.address));
+            // Ports are sorted by their address first.
+            for (port, _) in ports.starting_at(&(held.address, 0, Protocol::Tcp)) {
+                let (address, ..) = *port;
+                if address != held.address {
+                    break;
+                }
+                candidates.push(*port);
+            }
         }
 
         for port @ (address, number, protocol) in candidates {

@@ -34,7 +34,8 @@ impl Driver for Addresses {
         let routing = config.routing.as_ref();
         let awaits_restart = config.awaits_restart();
         let were_limited = self.are_limited();
-        self.limit((!has_programs && !awaits_restart) || to.dataplane.addresses_expire);
+        let must_expire = (!has_programs && !awaits_restart) || to.dataplane.addresses_expire;
+        self.limit(must_expire);
         // A change between expiring and permanent addresses concerns all of them, not only the new ones.
         let is_audit = transition.is_audit || were_limited != self.are_limited();
         self.set_global_scope(routing.is_some_and(|routing| routing.global_scope));

@@ -97,19 +97,28 @@ pub(crate) fn split(frame: &[u8]) -> Option<(Mac, &[u8])> {
 
 /// The IP and MAC address that a frame claims: the ARP sender, or the target of a neighbour advertisement.
 pub(crate) fn claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
-    let ethertype = u16::from_be_bytes(*frame.get(12..)?.first_chunk()?);
+    // Offsets in the frame.
+    const SOURCE_MAC: usize = 6;
+    const ETHERTYPE: usize = 12;
+    const ARP_SENDER_MAC: usize = 22;
+    const ARP_SENDER_IP: usize = 28;
+    const NEXT_HEADER: usize = 20;
+    const ICMPV6_TYPE: usize = 54;
+    const TARGET_IP: usize = 62;
+
+    let ethertype = u16::from_be_bytes(*frame.get(ETHERTYPE..)?.first_chunk()?);
     match ethertype {
         ETHERTYPE_ARP => {
-            let sender: [u8; 4] = frame.get(28..32)?.try_into().ok()?;
-            Some((sender.into(), mac_at(frame, 22)?))
+            let sender: [u8; 4] = *frame.get(ARP_SENDER_IP..)?.first_chunk()?;
+            Some((sender.into(), mac_at(frame, ARP_SENDER_MAC)?))
         }
         // Neighbour advertisements (RFC 4861) are sent without extension headers.
         ETHERTYPE_IPV6
-            if frame.get(20) == Some(&ICMPV6)
-                && frame.get(54) == Some(&NEIGHBOUR_ADVERTISEMENT) =>
+            if frame.get(NEXT_HEADER) == Some(&ICMPV6)
+                && frame.get(ICMPV6_TYPE) == Some(&NEIGHBOUR_ADVERTISEMENT) =>
         {
-            let target: [u8; 16] = frame.get(62..78)?.try_into().ok()?;
-            Some((target.into(), mac_at(frame, 6)?))
+            let target: [u8; 16] = *frame.get(TARGET_IP..)?.first_chunk()?;
+            Some((target.into(), mac_at(frame, SOURCE_MAC)?))
         }
         _ => None,
     }

@@ -72,17 +72,21 @@ pub(crate) fn switch_off(device: &str, feature: &str) -> io::Result<()> {
 
 /// A feature's bit, which differs between kernels, and the number of 32-bit blocks.
 fn locate(device: &str, feature: &str) -> io::Result<(usize, usize)> {
+    // The request selects string sets by a 64-bit mask, which takes two words.
     let set = 1 << ETH_SS_FEATURES;
-    let [first, second] = if cfg!(target_endian = "little") { [set, 0] } else { [0, set] };
-    let count = ethtool(device, &[ETHTOOL_GSSET_INFO, 0, first, second], 1)?[0];
+    let mask = if cfg!(target_endian = "little") { [set, 0] } else { [0, set] };
+    let feature_count = ethtool(device, &[ETHTOOL_GSSET_INFO, 0, mask[0], mask[1]], 1)?[0];
 
-    let request = [ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count];
-    let names = ethtool(device, &request, NAME_WORDS * count as usize)?;
-    let bit = names.chunks(NAME_WORDS).position(|words| {
-        let bytes = words.iter().flat_map(|word| word.to_ne_bytes());
-        bytes.take_while(|byte| *byte != 0).eq(feature.bytes())
+    let request = [ETHTOOL_GSTRINGS, ETH_SS_FEATURES, feature_count];
+    let names = ethtool(device, &request, NAME_WORDS * feature_count as usize)?;
+    let position = names.chunks(NAME_WORDS).position(|words| {
+        let padded_name = words.iter().flat_map(|word| word.to_ne_bytes());
+        padded_name.take_while(|byte| *byte != 0).eq(feature.bytes())
     });
-    Ok((bit.ok_or(io::ErrorKind::Unsupported)?, count.div_ceil(32) as usize))
+
+    let bit = position.ok_or(io::ErrorKind::Unsupported)?;
+    let blocks = feature_count.div_ceil(32) as usize;
+    Ok((bit, blocks))
 }
 
 /// Sends a command, and returns the `results` words that the kernel writes after it.

@@ -132,7 +132,8 @@ mod tests {
     #[test]
     fn new_and_existing_directories_are_private_to_root() {
         let dir = TempDir::new();
-        let (inner, old) = (dir.path().join("a/b"), dir.path().join("old"));
+        let inner = dir.path().join("a/b");
+        let old = dir.path().join("old");
         make(&inner).unwrap();
         assert_eq!((mode(&inner), mode(&dir.path().join("a"))), (0o700, 0o700));
         open(&inner.join("lock")).unwrap();
@@ -149,7 +150,8 @@ mod tests {
     #[test]
     fn a_symlink_is_not_followed() {
         let dir = TempDir::new();
-        let (target, link) = (dir.path().join("target"), dir.path().join("link"));
+        let target = dir.path().join("target");
+        let link = dir.path().join("link");
         fs::write(&target, "theirs").unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
         assert!(open(&link).is_err());

@@ -75,7 +75,8 @@ mod tests {
     #[ignore = "needs root"]
     fn a_readable_file_is_reported_with_a_remedy() {
         let dir = TempDir::new();
-        let (inner, group) = (dir.path().join("inner"), Some(12345));
+        let inner = dir.path().join("inner");
+        let group = Some(12345);
         let path = inner.join("secret");
         fs::create_dir(&inner).unwrap();
         fs::write(&path, "x").unwrap();

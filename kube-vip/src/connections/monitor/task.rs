@@ -75,8 +75,8 @@ pub(super) struct Task {
     /// When each run of `doctor` became known here.
     request_times: BTreeMap<u32, Instant>,
     /// The last results of [`Self::check_forwarding`].
-    fault: Option<Fault>,
-    forwards: bool,
+    node_fault: Option<Fault>,
+    is_known_to_forward: bool,
     /// The last step had nothing to do.
     was_quiet: bool,
     /// The sum of all opened connections, and since when it is unchanged.
@@ -108,8 +108,8 @@ impl Task {
             last_report_time: Instant::now(),
             own_requests: BTreeMap::new(),
             request_times: BTreeMap::new(),
-            fault: None,
-            forwards: false,
+            node_fault: None,
+            is_known_to_forward: false,
             was_quiet: false,
             opened: 0,
             opened_since: Instant::now(),
@@ -271,7 +271,8 @@ impl Task {
         let now = Instant::now();
         let inputs = self.inputs();
         let targets = inputs.targets(|backend| signs.contains_key(backend));
-        for port in BTreeSet::from_iter(targets.into_iter().map(|(port, _)| port)) {
+        let ports: BTreeSet<Port> = targets.into_iter().map(|(port, _)| port).collect();
+        for port in ports {
             for backend in inputs.own_backends(port) {
                 if let Some(sign) = signs.get(&port.backend_address(backend.address)) {
                     self.schedule.request_probes(port, backend, Reason::Counts(*sign), now);
@@ -284,19 +285,20 @@ impl Task {
     fn check_forwarding(&mut self) {
         let inputs = self.inputs();
         if let Some(sysctl) = forwarding::disabled_for_all(&inputs) {
-            self.fault = forwarding::pods(&inputs).next().map(|_| sysctl);
-            self.forwards = false;
+            let has_pods = forwarding::pods(&inputs).next().is_some();
+            self.node_fault = has_pods.then_some(sysctl);
+            self.is_known_to_forward = false;
             return;
         }
 
-        let is_doubtful = self
+        let has_firewall_alarm = self
             .schedule
             .entries()
             .any(|(_, entry)| entry.is_alarm() && firewall_fault(entry).is_some());
         let has_faulty_peer = self.reports.values().any(|(report, _)| report.fault.is_some());
-        if !is_doubtful && !has_faulty_peer {
-            self.fault = None;
-            self.forwards = false;
+        if !has_firewall_alarm && !has_faulty_peer {
+            self.node_fault = None;
+            self.is_known_to_forward = false;
             return;
         }
 
@@ -313,8 +315,8 @@ impl Task {
 
         let are_all_blocked = faults.iter().all(Option::is_some);
         let node_fault = if are_all_blocked { faults.pop().flatten() } else { None };
-        self.forwards = has_faulty_peer && node_fault.is_none() && !inputs.is_drained;
-        self.fault = if is_doubtful { node_fault } else { None };
+        self.is_known_to_forward = has_faulty_peer && node_fault.is_none() && !inputs.is_drained;
+        self.node_fault = if has_firewall_alarm { node_fault } else { None };
     }
 
     /// Whether there is nothing to probe or report.
@@ -323,8 +325,8 @@ impl Task {
             && self.reports.is_empty()
             && self.unrouted.is_empty()
             && self.own_requests.is_empty()
-            && self.fault.is_none()
-            && !self.forwards
+            && self.node_fault.is_none()
+            && !self.is_known_to_forward
     }
 
     /// Updates the schedule, publishes the merged verdicts of all hosts, reports to the peers, and starts due probes.
@@ -416,8 +418,8 @@ impl Task {
         Report {
             verdicts: self.schedule.verdicts(),
             alarms: alarms.into_iter().collect(),
-            fault: self.fault.clone(),
-            forwards: self.forwards,
+            fault: self.node_fault.clone(),
+            forwards: self.is_known_to_forward,
             unrouted_clients: self.unrouted.list(),
             routed_clients: self.routed_clients(),
             requests: requests.collect(),
@@ -488,19 +490,24 @@ impl Task {
 
     /// Schedules the probes for all runs of `doctor`. Returns their frontends, and the runs that are finished.
     fn serve_requests(&mut self, inputs: &Inputs, now: Instant) -> (BTreeSet<Port>, Vec<u32>) {
-        let own = self.own_requests.iter().map(|(id, request)| (id, &request.ports));
-        let peers = self.reports.values().flat_map(|(report, _)| &report.requests);
-        let known = std::mem::take(&mut self.request_times);
+        let own_requests = self.own_requests.iter().map(|(id, request)| (id, &request.ports));
+        let peer_requests = self
+            .reports
+            .values()
+            .flat_map(|(report, _)| &report.requests)
+            .map(|(id, ports)| (id, ports));
+        let known_since = std::mem::take(&mut self.request_times);
+
         let mut requested = BTreeSet::new();
         let mut finished = Vec::new();
-
-        for (id, ports) in own.chain(peers.map(|(id, ports)| (id, ports))) {
-            let since = known.get(id).copied().unwrap_or(now);
+        for (id, ports) in own_requests.chain(peer_requests) {
+            let since = known_since.get(id).copied().unwrap_or(now);
             self.request_times.insert(*id, since);
 
             let mut is_finished = true;
             for port in ports {
-                for backend in inputs.own_backends(*port).take(MAX_TRACED_BACKENDS / ports.len()) {
+                let limit_per_port = MAX_TRACED_BACKENDS / ports.len();
+                for backend in inputs.own_backends(*port).take(limit_per_port) {
                     is_finished &=
                         self.schedule.request_probes(*port, backend, Reason::Request(since), now);
                 }
@@ -642,8 +649,12 @@ async fn complete_evidence(
     verdict: Verdict,
 ) -> Evidence {
     let traffic = shared.counts().traffic(&port.backend_address(backend.address));
-    if matches!(verdict, Verdict::Works | Verdict::OnLinkOnly(Fault::NoDefaultRoute))
-        && matches!(traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }))
+    let has_trace_passed =
+        matches!(verdict, Verdict::Works | Verdict::OnLinkOnly(Fault::NoDefaultRoute));
+    let fails_real_clients =
+        matches!(traffic, Some(Traffic::Unanswered { has_real_clients: true, .. }));
+    if has_trace_passed
+        && fails_real_clients
         && let Some(counters) = counters
         && replies_meet_dead_gateway(Arc::clone(counters), port, backend).await
     {

@@ -329,7 +329,8 @@ fn incremental_changes_need_no_dump_and_keep_foreign_addresses() {
     in_namespace(|| async {
         let _peer = Peer::new("up0", "far0");
         let is_there = |address: &str| ip("addr show dev up0").contains(&format!(" {address}/"));
-        let (first, theirs) = ("192.0.2.20", "192.0.2.30");
+        let first = "192.0.2.20";
+        let theirs = "192.0.2.30";
         let mut addresses = Addresses::new("default");
         let few = held("up0", &[first]);
         assert_eq!(addresses.build_from(&CowSet::new(), &few).await.added.len(), 1);

@@ -55,8 +55,14 @@ impl Departed {
         let mut takeover = false;
         for change in before.vips.changes(&now.vips) {
             let is_taken = now.owns(change.key) && !before.owns(change.key);
-            takeover |= is_taken && (may_have_flows || change.old.is_some());
-            strays |= change.old.zip(change.new).is_some_and(|(old, new)| old.owner != new.owner);
+            let has_existed = change.old.is_some();
+            takeover |= is_taken && (may_have_flows || has_existed);
+
+            if let Some(old) = change.old
+                && let Some(new) = change.new
+            {
+                strays |= old.owner != new.owner;
+            }
         }
 
         let hosts_changed = before.nodes != now.nodes || before.names != now.names;
@@ -89,7 +95,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn flows_are_scanned_only_where_some_can_exist() {
-        let (mut departed, mut before) = (Departed::new(), MapSnapshot::default());
+        let mut departed = Departed::new();
+        let mut before = MapSnapshot::default();
         let mut after = |owner, ports: &[(u16, u64)]| {
             let now = snapshot(owner, ports);
             let Effects { strays, takeover } = departed.record_changes(&before, &now);

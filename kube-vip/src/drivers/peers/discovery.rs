@@ -108,8 +108,11 @@ impl Discovery {
             }
 
             // The key identifies this agent, whichever of its addresses the API shows.
-            let shown = all_nodes.get(&self.node).and_then(|node| node.peers.get(self.key));
-            let own = shown.filter(|shown| has_key_of(shown, &mesh)).unwrap_or(&published);
+            let in_api = all_nodes.get(&self.node).and_then(|node| node.peers.get(self.key));
+            let own = match in_api {
+                Some(in_api) if has_key_of(in_api, &mesh) => in_api,
+                _ => &published,
+            };
             mesh.know(self.discovered_peers(&all_nodes, own));
             post.send_replace(Some(mesh.post()));
 

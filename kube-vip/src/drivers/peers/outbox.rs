@@ -27,9 +27,9 @@ pub(super) struct Outbox {
 struct Inner {
     changes: HashSet<Key>,
     /// When the oldest queued change was noticed.
-    since: Option<Instant>,
+    oldest_change: Option<Instant>,
     /// When the oldest change of the in-flight message was noticed.
-    in_flight: Option<Instant>,
+    oldest_in_flight: Option<Instant>,
     strays: Vec<Recorded>,
     udp_reports: UdpReports,
     /// The reports of silent hosts, by host.
@@ -41,12 +41,13 @@ struct Inner {
     /// The peer's version does not support session affinity records.
     knows_no_sessions: bool,
     unready: Option<BTreeSet<String>>,
-    sweep: Option<Sweep>,
-    sweeping: bool,
-    reached: bool,
-    life: Option<u64>,
+    pending_sweep: Option<Sweep>,
+    is_sweeping: bool,
+    is_reachable: bool,
+    /// The ID of the peer's agent, which changes when it restarts or wants everything again.
+    incarnation: Option<u64>,
     lag: Duration,
-    translations: u64,
+    translations_sent: u64,
     strays_sent: u64,
 }
 
@@ -108,9 +109,9 @@ impl Inner {
             self.changes.remove(key);
         }
 
-        self.in_flight = self.since;
+        self.oldest_in_flight = self.oldest_change;
         if self.changes.is_empty() {
-            self.since = None;
+            self.oldest_change = None;
         }
         keys
     }
@@ -125,18 +126,18 @@ impl Outbox {
     pub(super) fn changed(&self, keys: &[Key], noticed: Instant) {
         let mut inner = self.lock();
         // An unreachable peer gets a full sync when it returns.
-        if !inner.reached {
+        if !inner.is_reachable {
             return;
         }
 
         if inner.changes.len() + keys.len() > MAX_QUEUED_CHANGES {
             // A full sync replaces a queue that would overflow.
             inner.changes.clear();
-            inner.sweep = Some(Sweep::All);
+            inner.pending_sweep = Some(Sweep::All);
         } else {
             inner.changes.extend(keys);
         }
-        inner.since.get_or_insert(noticed);
+        inner.oldest_change.get_or_insert(noticed);
 
         drop(inner);
         self.work.notify_one();
@@ -199,7 +200,7 @@ impl Outbox {
     /// Queues session affinity entries.
     pub(super) fn sessions(&self, sessions: &[Session]) {
         let mut inner = self.lock();
-        if inner.reached && !inner.knows_no_sessions {
+        if inner.is_reachable && !inner.knows_no_sessions {
             inner.sessions.extend(sessions);
             drop(inner);
             self.work.notify_one();
@@ -226,7 +227,7 @@ impl Outbox {
 
     pub(super) fn sweep_by(&self, sweep: Sweep) {
         let mut inner = self.lock();
-        inner.sweep = inner.sweep.max(Some(sweep));
+        inner.pending_sweep = inner.pending_sweep.max(Some(sweep));
         drop(inner);
         self.work.notify_one();
     }
@@ -256,10 +257,10 @@ impl Outbox {
             return Some(Next::Strays(inner.udp_reports.take(most)));
         }
 
-        if !inner.sweeping
-            && let Some(sweep) = inner.sweep.take()
+        if !inner.is_sweeping
+            && let Some(sweep) = inner.pending_sweep.take()
         {
-            inner.sweeping = true;
+            inner.is_sweeping = true;
             return Some(Next::Sweep(sweep));
         }
 
@@ -273,17 +274,22 @@ impl Outbox {
     }
 
     /// Records an accepted message. Returns true if the peer's incarnation ID is new.
-    pub(super) fn record_accepted(&self, life: u64, translations: usize, strays: usize) -> bool {
+    pub(super) fn record_accepted(
+        &self,
+        incarnation: u64,
+        translations: usize,
+        strays: usize,
+    ) -> bool {
         let mut inner = self.lock();
-        inner.translations += translations as u64;
+        inner.translations_sent += translations as u64;
         inner.strays_sent += strays as u64;
-        if let Some(since) = inner.in_flight.take() {
+        if let Some(since) = inner.oldest_in_flight.take() {
             inner.lag = since.elapsed();
         }
-        inner.reached = true;
+        inner.is_reachable = true;
 
-        let has_restarted = inner.life != Some(life);
-        inner.life = Some(life);
+        let has_restarted = inner.incarnation != Some(incarnation);
+        inner.incarnation = Some(incarnation);
         // A new agent knows no earlier report, and may be of another version.
         if has_restarted {
             inner.knows_no_sessions = false;
@@ -295,7 +301,7 @@ impl Outbox {
 
     /// Marks the table scan as complete.
     pub(super) fn swept(&self) {
-        self.lock().sweeping = false;
+        self.lock().is_sweeping = false;
     }
 
     /// Marks the peer as unreachable: clears the queue and schedules a full sync.
@@ -311,13 +317,13 @@ impl Outbox {
         inner.sessions.clear();
         inner.knows_no_sessions = false;
         inner.unready = None;
-        inner.since = None;
-        inner.in_flight = None;
+        inner.oldest_change = None;
+        inner.oldest_in_flight = None;
 
-        inner.sweep = Some(Sweep::All);
-        inner.sweeping = false;
-        inner.reached = false;
-        inner.life = None;
+        inner.pending_sweep = Some(Sweep::All);
+        inner.is_sweeping = false;
+        inner.is_reachable = false;
+        inner.incarnation = None;
     }
 
     pub(super) fn has_strays(&self) -> bool {
@@ -327,27 +333,29 @@ impl Outbox {
 
     /// Whether the host has answered the last message.
     pub(super) fn is_reachable(&self) -> bool {
-        self.lock().reached
+        self.lock().is_reachable
     }
 
     /// Whether the peer has all NAT flows, or is unreachable.
     pub(super) fn is_settled(&self) -> bool {
         let inner = self.lock();
-        let has_changes = !inner.changes.is_empty() || inner.in_flight.is_some();
-        let is_sweeping = inner.sweep.is_some() || inner.sweeping;
-        !inner.reached || (!has_changes && !is_sweeping)
+        let has_changes = !inner.changes.is_empty() || inner.oldest_in_flight.is_some();
+        let is_sweeping = inner.pending_sweep.is_some() || inner.is_sweeping;
+        !inner.is_reachable || (!has_changes && !is_sweeping)
     }
 
     pub(super) fn progress(&self) -> Progress {
         let inner = self.lock();
-        let oldest =
-            inner.in_flight.or(inner.since).map_or(Duration::ZERO, |since| since.elapsed());
+        let oldest = inner
+            .oldest_in_flight
+            .or(inner.oldest_change)
+            .map_or(Duration::ZERO, |since| since.elapsed());
         Progress {
-            reached: inner.reached,
-            translations: inner.translations,
+            reached: inner.is_reachable,
+            translations: inner.translations_sent,
             strays: inner.strays_sent,
             behind: inner.changes.len() as u64,
-            sweeping: inner.sweeping || inner.sweep.is_some(),
+            sweeping: inner.is_sweeping || inner.pending_sweep.is_some(),
             lag: inner.lag.max(oldest),
         }
     }

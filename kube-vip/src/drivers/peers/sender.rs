@@ -79,7 +79,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
         outbox,
         pace,
         sweep: None,
-        began: 0,
+        last_sweep_at: 0,
         keepalives: 0,
         earliest_send: Instant::now(),
     };
@@ -107,7 +107,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, outbox: Arc<Outbox>, 
         if Instant::now() >= refresh_at {
             refresh_at = Instant::now() + REFRESH_INTERVAL;
             if sender.shared.snapshot().owns_any() {
-                sender.outbox.sweep_by(Sweep::Since(sender.began));
+                sender.outbox.sweep_by(Sweep::Since(sender.last_sweep_at));
             }
         }
 
@@ -142,7 +142,7 @@ struct PeerSender {
     /// Batches from the running NAT table scan.
     sweep: Option<mpsc::Receiver<Vec<NatRecord>>>,
     /// Start of the last scan, in seconds of the data plane clock.
-    began: u32,
+    last_sweep_at: u32,
     /// Greetings since the last message of another kind.
     keepalives: u32,
     /// Earliest send time that the rate limit allows.
@@ -210,7 +210,7 @@ impl PeerSender {
     fn start_sweep(&mut self, sweep: Sweep) {
         let (sender, batches) = mpsc::channel(2);
         // Backdate the start, so that the next refresh covers flows used during this scan.
-        self.began = Records::now().wrapping_sub(2);
+        self.last_sweep_at = Records::now().wrapping_sub(2);
 
         let shared = Arc::clone(&self.shared);
         tokio::task::spawn_blocking(move || scan_translations(&shared, sweep, &sender));
@@ -224,7 +224,8 @@ impl PeerSender {
             let pace = self.pace.borrow_and_update();
             let is_needed = self.sweep.is_none() && pace.is_attentive();
             let interval = KEEPALIVE_INTERVAL * pace.entry_factor();
-            is_needed.then(|| keepalive_due(&self.outbox, interval, self.keepalives >= IDLE_AFTER))
+            let is_idle = self.keepalives >= IDLE_AFTER;
+            is_needed.then(|| keepalive_due(&self.outbox, interval, is_idle))
         };
 
         let sweep = &mut self.sweep;
@@ -382,17 +383,18 @@ fn can_move(known: &Translation, snapshot: &MapSnapshot) -> bool {
 
 /// Whether a scanned flow should be replicated.
 fn should_replicate(known: &Translation, sweep: Sweep, snapshot: &MapSnapshot) -> bool {
-    let owned = snapshot.owns(&known.flow.vip.ip());
-    let used = match sweep {
+    let is_owned = snapshot.owns(&known.flow.vip.ip());
+    let is_selected = match sweep {
         Sweep::All => true,
         // This is `seen >= second` on a clock that wraps around.
         Sweep::Since(second) => known.seen.wrapping_sub(second) < u32::MAX / 2,
     };
-    let tcp = known.flow.protocol == TCP;
-    owned
-        && used
-        && can_move(known, snapshot)
-        && !nat::is_idle(known.seen, Records::now(), known.state, tcp)
+    if !is_owned || !is_selected || !can_move(known, snapshot) {
+        return false;
+    }
+
+    let is_tcp = known.flow.protocol == TCP;
+    !nat::is_idle(known.seen, Records::now(), known.state, is_tcp)
 }
 
 /// IP protocol number (RFC 9293).

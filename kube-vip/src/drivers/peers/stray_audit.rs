@@ -54,7 +54,8 @@ fn ask(shared: &Shared) -> Result<(), SysError> {
 
     let mut by_host = HashMap::<Symbol, Vec<Flow>>::new();
     for (node, host) in shared.snapshot().all_names() {
-        by_host.entry(host).or_default().extend(by_node.remove(&node.into()).unwrap_or_default());
+        let flows = by_node.remove(&node.into()).unwrap_or_default();
+        by_host.entry(host).or_default().extend(flows);
     }
     for (name, outbox) in shared.outboxes().values() {
         outbox.ask_about(by_host.remove(&Symbol::from(name)).unwrap_or_default());

@@ -99,10 +99,11 @@ impl<'a> Attempts<'a> {
         // A client that belongs to a server leaves it only on the last retry.
         let is_sticky = self.is_sticky();
         let may_move = !is_sticky || self.retries + 1 >= limit;
-        let moves = may_move && self.failed.len() < SERVERS_PER_ROUND && self.can_move();
+        let changes_server = may_move && self.failed.len() < SERVERS_PER_ROUND && self.can_move();
         // A refusal costs no time, so trying the next server does not count as a retry.
-        let is_free = moves && !is_sticky && end != End::ConnectTimeout && limit > 0;
-        if is_free {
+        let is_free_attempt =
+            changes_server && !is_sticky && end != End::ConnectTimeout && limit > 0;
+        if is_free_attempt {
             return Ok(());
         }
 
@@ -112,7 +113,7 @@ impl<'a> Attempts<'a> {
         self.retries += 1;
 
         // After a pause, the servers that have failed may be tried again.
-        if !moves {
+        if !changes_server {
             self.failed.clear();
             sleep_until(started + RETRY_PAUSE.min(self.settings.connect_timeout())).await;
         }

@@ -80,17 +80,17 @@ pub(super) struct Session {
 
 impl Listener {
     /// Opens the sockets for `address` and its port range, and starts to accept on `threads`. `inherited` sockets are
-    /// used instead of binding. `shared` comes from [`Self::share_ports`], and lists the addresses that outgoing
+    /// used instead of binding. `shared_addresses` come from [`Self::share_ports`], and are those that outgoing
     /// listeners still hold.
     pub(super) fn start(
         address: SocketAddr,
         selector: &Arc<Selector>,
         threads: &[RuntimeThread],
         inherited: &mut Sockets,
-        shared: &[SocketAddr],
+        shared_addresses: &[SocketAddr],
     ) -> io::Result<Self> {
         let shape = Shape::of(&selector.settings());
-        let sockets = shape.open_sockets(address, threads.len(), inherited, shared)?;
+        let sockets = shape.open_sockets(address, threads.len(), inherited, shared_addresses)?;
 
         let shared = Arc::new(Shared {
             selector: Mutex::new(Arc::clone(selector)),
@@ -189,13 +189,13 @@ impl Shape {
     }
 
     /// The sockets for each port from that of `first` on, with their addresses. See [`Listener::start`] for `inherited`
-    /// and `shared`.
+    /// and `shared_addresses`.
     fn open_sockets(
         &self,
         first: SocketAddr,
         thread_count: usize,
         inherited: &mut Sockets,
-        shared: &[SocketAddr],
+        shared_addresses: &[SocketAddr],
     ) -> io::Result<Vec<(SocketAddr, Socket)>> {
         let has_range = self.last_port.is_some();
         let sockets_per_port = if has_range || budget::is_scarce() { 1 } else { thread_count };
@@ -205,7 +205,7 @@ impl Shape {
             let address = SocketAddr::new(first.ip(), port);
             let group = match inherited.remove(&address) {
                 Some(group) => group,
-                None => self.bind(address, sockets_per_port, shared)?,
+                None => self.bind(address, sockets_per_port, shared_addresses)?,
             };
             sockets.extend(group.into_iter().map(|socket| (address, socket)));
         }
@@ -217,9 +217,9 @@ impl Shape {
         &self,
         address: SocketAddr,
         count: usize,
-        shared: &[SocketAddr],
+        shared_addresses: &[SocketAddr],
     ) -> io::Result<Vec<Socket>> {
-        let is_shared = shared.iter().any(|old| overlaps(*old, address));
+        let is_shared = shared_addresses.iter().any(|old| overlaps(*old, address));
         match bind_group(address, count, self.is_ipv6_only, is_shared) {
             Err(error) if self.last_port.is_some() && error.kind() == io::ErrorKind::AddrInUse => {
                 let port = address.port();

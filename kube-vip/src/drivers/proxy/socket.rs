@@ -69,6 +69,6 @@ pub(super) fn enable_keepalive(socket: &SockRef<'_>) {
 }
 
 /// Makes closing the socket send a reset.
-pub(super) fn reset(stream: &TcpStream) {
+pub(super) fn reset_on_close(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }

@@ -118,8 +118,8 @@ mod tests {
     use super::*;
 
     async fn shell(script: &str, milliseconds: u64) -> Result<(), String> {
-        let (arguments, timeout) =
-            (vec!["-c".to_owned(), script.to_owned()], Duration::from_millis(milliseconds));
+        let arguments = vec!["-c".to_owned(), script.to_owned()];
+        let timeout = Duration::from_millis(milliseconds);
         run(&Command { program: "sh".to_owned(), arguments, timeout })
             .await
             .map_err(|error| error.to_string())

@@ -160,7 +160,8 @@ impl Announcer for BgpAnnouncer {
             let drained_at = self.desired_routes.borrow().drained_at;
             // Routers get the rest of the drain delay to move to other paths.
             if self.sessions().iter().any(|session| session.announced > 0) {
-                sleep_until(drained_at.map_or_else(Instant::now, |at| at + DRAIN_DELAY)).await;
+                let drain_ends = drained_at.map_or_else(Instant::now, |at| at + DRAIN_DELAY);
+                sleep_until(drain_ends).await;
             }
 
             self.listeners = Listeners::default();

@@ -173,7 +173,7 @@ struct Receiver {
 impl Receiver {
     fn open(local: SocketAddr) -> io::Result<Self> {
         let socket = udp_socket(local)?;
-        socket.attach_filter(&from_this_link(local.is_ipv4()))?;
+        socket.attach_filter(&single_hop_filter(local.ip()))?;
         socket
             .bind(&local.into())
             .map_err(|error| io::Error::new(error.kind(), format!("UDP {local}: {error}")))?;
@@ -205,10 +205,10 @@ impl Drop for Receiver {
 }
 
 /// A socket filter for packets that no router has forwarded (RFC 5881 §5).
-fn from_this_link(v4: bool) -> [SockFilter; 4] {
+fn single_hop_filter(local: IpAddr) -> [SockFilter; 4] {
     use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, SKF_NET_OFF};
     // The offset of the TTL in an IPv4 header, or of the hop limit in an IPv6 header.
-    let ttl_offset = SKF_NET_OFF + if v4 { 8 } else { 7 };
+    let ttl_offset = SKF_NET_OFF + if local.is_ipv4() { 8 } else { 7 };
 
     // Load that byte; accept the whole packet if it equals `TTL`, and drop it otherwise.
     [

@@ -94,18 +94,22 @@ impl Tracker {
         let unfit = AddressHeaderFlags::Deprecated
             | AddressHeaderFlags::Tentative
             | AddressHeaderFlags::Secondary;
-        let candidates = addresses.iter().filter(|(header, address)| {
-            header.index == own.index
-                && header.scope == AddressScope::Universe
-                && address.is_ipv4() != self.local.is_ipv4()
-                && (!header.flags.intersects(unfit) || Some(*address) == self.other)
-        });
+        let mut candidates = Vec::new();
+        for (header, address) in addresses {
+            let is_global_on_interface =
+                header.index == own.index && header.scope == AddressScope::Universe;
+            let is_other_family = address.is_ipv4() != self.local.is_ipv4();
+            let is_fit = !header.flags.intersects(unfit);
+            let is_current = Some(*address) == self.other;
+            if is_global_on_interface && is_other_family && (is_fit || is_current) {
+                // A new next hop makes the router rehash connections, so the current one wins a tie.
+                let rank = (!is_fit, !is_current);
+                candidates.push((rank, *address));
+            }
+        }
 
-        // A new next hop makes the router rehash connections, so the current one wins a tie.
-        let best = candidates.min_by_key(|(header, address)| {
-            (header.flags.intersects(unfit), Some(*address) != self.other)
-        });
-        self.other = best.map(|(_, address)| *address);
+        let best = candidates.into_iter().min_by_key(|(rank, _)| *rank);
+        self.other = best.map(|(_, address)| address);
     }
 }
 

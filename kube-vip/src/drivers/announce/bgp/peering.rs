@@ -501,10 +501,14 @@ impl Task {
         now: Instant,
     ) -> Option<Instant> {
         let is_stalled = (self.shared.is_stalled)();
-        bfd.deadline = bfd.deadline.filter(|deadline| now < *deadline && self.lacks_bfd());
-        if bfd.deadline.is_some() {
-            return bfd.deadline;
+        if let Some(deadline) = bfd.deadline
+            && now < deadline
+            && self.lacks_bfd()
+        {
+            return Some(deadline);
         }
+
+        bfd.deadline = None;
         routes?.offer(session, is_stalled, now)
     }
 
@@ -591,10 +595,11 @@ impl Task {
 
     /// Reports that there is no session, and logs `error` unless it repeats the last one.
     fn fail(&self, error: String) {
-        let is_known = |report: &SessionReport| {
+        let is_repeat = {
+            let report = self.reports.borrow();
             report.state != State::Established && report.error.as_ref() == Some(&error)
         };
-        if !is_known(&self.reports.borrow()) {
+        if !is_repeat {
             warn!(router = %self.peering.router.address, %error, "no BGP session");
         }
 

@@ -17,7 +17,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The announcements that have arrived, once there are `count` of them.
 fn receive(socket: &mut Socket, count: usize) -> Vec<(u8, IpAddr)> {
-    let (mut all, mut buffer) = (Vec::new(), [0; 2048]);
+    let mut all = Vec::new();
+    let mut buffer = [0; 2048];
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         match socket.read(&mut buffer) {

@@ -196,8 +196,10 @@ impl Writer {
             let resync = now + if error.is_some() { RETRY } else { RESYNC };
             trouble.send_replace(error);
 
-            let deadlines = [reassert_at, (!is_grace_over).then_some(grace_ends)];
-            let wake = deadlines.into_iter().flatten().fold(resync, Instant::min);
+            let mut wake = reassert_at.map_or(resync, |time| time.min(resync));
+            if !is_grace_over {
+                wake = wake.min(grace_ends);
+            }
             tokio::select! {
                 changed = desired.changed() => if changed.is_err() { break },
                 () = route_changed(events, &wanted) => sleep_until(now + MIN_INTERVAL).await,
@@ -231,7 +233,11 @@ impl Writer {
         let requests = Requests::open().map_err(|error| error.to_string())?;
         let present = routes::list(&requests).await.map_err(|error| error.to_string())?;
 
-        self.inherited.retain(|key| !is_grace_over && !wanted.contains_key(key));
+        if is_grace_over {
+            self.inherited.clear();
+        } else {
+            self.inherited.retain(|key| !wanted.contains_key(key));
+        }
         let cleans = is_grace_over && std::mem::take(&mut self.cleans);
         let Difference { missing, stale, conflicts: mut errors } =
             self.compare(present, wanted, cleans, reasserts);
@@ -257,7 +263,10 @@ impl Writer {
         }
         self.ledger.set(recorded);
 
-        errors.into_iter().next().map_or(Ok(()), Err)
+        match errors.into_iter().next() {
+            Some(first) => Err(first),
+            None => Ok(()),
+        }
     }
 
     /// Compares the kernel's routes with the wanted ones. With `cleans`, any unwanted route of our table and protocol
@@ -277,7 +286,8 @@ impl Writer {
             let Key { table, address, protocol } = route.key;
             let our_key = Key { protocol: self.table.protocol, ..route.key };
             let is_foreign = protocol != our_key.protocol && protocol != BOOT;
-            if wanted.get(&route.key) == Some(&route) && !reasserts {
+            let is_correct = wanted.get(&route.key) == Some(&route);
+            if is_correct && !reasserts {
                 missing.remove(&route.key);
             } else if is_foreign && missing.contains_key(&our_key) {
                 missing.remove(&our_key);
@@ -287,9 +297,11 @@ impl Writer {
                 ));
             }
 
-            let is_ours = self.ledger.keys().contains(&route.key)
-                || (cleans && table == self.table.id && protocol == our_key.protocol);
-            if is_ours && !wanted.contains_key(&route.key) && !self.inherited.contains(&route.key) {
+            let is_covered_by_cleanup =
+                cleans && table == self.table.id && protocol == our_key.protocol;
+            let is_ours = self.ledger.keys().contains(&route.key) || is_covered_by_cleanup;
+            let is_needed = wanted.contains_key(&route.key) || self.inherited.contains(&route.key);
+            if is_ours && !is_needed {
                 stale.push(route);
             }
         }

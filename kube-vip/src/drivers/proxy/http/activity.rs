@@ -160,7 +160,7 @@ impl Drop for WatchedStream {
         let state = self.activity.state();
         match state.timeout {
             // A close would pass a response without a length off as whole.
-            Some(End::ServerTimeout) => socket::reset(&self.stream),
+            Some(End::ServerTimeout) => socket::reset_on_close(&self.stream),
             Some(_) if state.phase == Phase::RequestHead => {
                 drop(self.stream.try_write(TIMEOUT_RESPONSE));
             }

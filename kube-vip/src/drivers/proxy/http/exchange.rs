@@ -39,7 +39,7 @@ pub(super) struct Exchange {
     /// For connections that speak for this client alone.
     own_pool: OnceLock<Arc<Pool>>,
     /// The client has logged in to one connection, as with NTLM.
-    is_bound: AtomicBool,
+    has_logged_in: AtomicBool,
     has_answered: AtomicBool,
     tunnel: Mutex<Option<Box<Tunnel>>>,
 }
@@ -121,7 +121,7 @@ impl Exchange {
             session,
             shared_pool,
             own_pool: OnceLock::new(),
-            is_bound: AtomicBool::new(false),
+            has_logged_in: AtomicBool::new(false),
             has_answered: AtomicBool::new(false),
             tunnel: Mutex::new(None),
         }
@@ -230,8 +230,8 @@ impl Exchange {
         let (mut response, connection, assignment) =
             self.forward(parts, body, settings, record).await?;
 
-        let is_tunnel = response.status() == StatusCode::SWITCHING_PROTOCOLS
-            || is_connect && response.status().is_success();
+        let has_switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        let is_tunnel = has_switched || (is_connect && response.status().is_success());
         let is_unrequested_tunnel = is_tunnel && client_upgrade.is_none();
         if is_unrequested_tunnel || !request::has_supported_transfer_coding(response.headers()) {
             return Err(ProxyError::Broken);
@@ -244,7 +244,7 @@ impl Exchange {
             response.headers_mut().remove(header::CONTENT_LENGTH);
         }
 
-        let tunnel_client = client_upgrade.filter(|_| is_tunnel);
+        let tunnel_client = if is_tunnel { client_upgrade } else { None };
         Ok(self.client_response((response, connection, assignment), tunnel_client, record_slot))
     }
 
@@ -275,7 +275,7 @@ impl Exchange {
     /// requested upgrade.
     fn rewrite(&self, parts: &mut Parts, protocol: Option<HeaderValue>, settings: &Settings) {
         if headers::authenticates_connection(&parts.headers) {
-            self.is_bound.store(true, Ordering::Relaxed);
+            self.has_logged_in.store(true, Ordering::Relaxed);
         }
 
         let client = self.session.client.address.ip().to_canonical();
@@ -317,15 +317,16 @@ impl Exchange {
             }
 
             // No handshake has shown that the server of an idle connection still lives.
-            let may_leave = connection.is_reused
+            let may_time_out = connection.is_reused
                 && repeatable.is_some()
-                && !self.is_bound.load(Ordering::Relaxed);
+                && !self.has_logged_in.load(Ordering::Relaxed);
             let server = Arc::clone(&connection.server);
-            let server_silent = silence(connection.socket, &server, &attempts, settings);
+            let unacknowledged =
+                acknowledgement_timeout(connection.socket, &server, &attempts, settings);
             let sent = tokio::select! {
                 biased;
                 sent = self.send(&mut connection, request, settings) => sent,
-                () = server_silent, if may_leave => Err((ProxyError::Unreachable(End::ConnectTimeout), None)),
+                () = unacknowledged, if may_time_out => Err((ProxyError::Unreachable(End::ConnectTimeout), None)),
             };
             let (error, unsent) = match sent {
                 Ok(response) => return Ok((response, connection, assignment)),
@@ -372,12 +373,12 @@ impl Exchange {
         settings: &Settings,
         record: &mut Record,
     ) -> Result<(Connection, Assignment), End> {
-        let is_bound = self.is_bound.load(Ordering::Relaxed);
-        let is_private = is_bound || settings.options.proxy_protocol.is_some();
+        let has_logged_in = self.has_logged_in.load(Ordering::Relaxed);
+        let is_private = has_logged_in || settings.options.proxy_protocol.is_some();
         let pool =
             if is_private { self.own_pool.get_or_init(Arc::default) } else { &self.shared_pool };
 
-        if is_bound && let Some(connection) = pool.take(None).await {
+        if has_logged_in && let Some(connection) = pool.take(None).await {
             record.begin_attempt(connection.server.target.address, Instant::now());
             record.connected();
             let assignment = self.session.selector.assign_to(&connection.server);
@@ -460,7 +461,7 @@ fn request_to_retry(
 }
 
 /// Completes if the server has not acknowledged the request within the connect timeout, and should be given up.
-async fn silence(
+async fn acknowledgement_timeout(
     socket: RawFd,
     server: &Arc<Server>,
     attempts: &Attempts<'_>,

@@ -18,24 +18,29 @@ pub fn http(bytes: &[u8]) {
     {
         return;
     }
+
     let protocol = headers::upgrade(request.headers());
     let (mut parts, ()) = request.into_parts();
     let asked = parts.headers.clone();
     gateway::rewrite_headers(&mut parts, CLIENT, protocol.clone());
 
     let passed = &parts.headers;
-    let is_change = |name: &HeaderName| [header::CONNECTION, header::UPGRADE].contains(name);
+    let is_upgrade_header =
+        |name: &HeaderName| [header::CONNECTION, header::UPGRADE].contains(name);
     for name in [header::TE, header::TRANSFER_ENCODING, header::PROXY_AUTHORIZATION] {
         assert!(!passed.contains_key(name));
     }
-    for name in listed(&asked).filter(|name| !is_change(name) && !is_forwarded_header(name)) {
+    for name in listed(&asked).filter(|name| !is_upgrade_header(name) && !is_forwarded_header(name))
+    {
         assert!(!passed.contains_key(&name), "{name}");
     }
     assert_eq!(passed.get(header::UPGRADE), protocol.as_ref());
     assert_eq!(passed.get(header::CONNECTION).is_some(), protocol.is_some());
-    let mut clients = passed.get_all("x-forwarded-for").iter();
-    let (last, others) = (clients.next_back(), clients.next());
-    assert!(last.is_some_and(|it| it.as_bytes().ends_with(b"192.0.2.1")) && others.is_none());
+
+    let mut forwarded_for = passed.get_all("x-forwarded-for").iter();
+    let chain = forwarded_for.next_back();
+    assert!(chain.is_some_and(|chain| chain.as_bytes().ends_with(b"192.0.2.1")));
+    assert!(forwarded_for.next().is_none());
 }
 
 /// Whether the proxy sets this header itself.

@@ -59,11 +59,15 @@ impl Interim {
         if request.version() < Version::HTTP_11 {
             return unanswered;
         }
-        let (interim, number) = (self.clone(), self.queue().request);
+
+        let interim = self.clone();
+        let number = self.queue().request;
         hyper::ext::on_informational(request, move |response| {
             // hyper sends 100 itself, and 101 is handled as the final response.
             let status = response.status();
-            if status != StatusCode::CONTINUE && status != StatusCode::SWITCHING_PROTOCOLS {
+            let is_forwarded =
+                !matches!(status, StatusCode::CONTINUE | StatusCode::SWITCHING_PROTOCOLS);
+            if is_forwarded {
                 interim.enqueue(number, status, response.headers());
             } else if let Some(consent) = &consent {
                 consent.notify_one();
@@ -83,6 +87,7 @@ impl Interim {
     fn enqueue(&self, number: u64, status: StatusCode, headers: &HeaderMap) {
         let mut headers = headers.clone();
         headers::strip(&mut headers);
+
         let mut head = BytesMut::new();
         let reason = status.canonical_reason().unwrap_or_default();
         head.extend_from_slice(format!("HTTP/1.1 {} {reason}\r\n", status.as_str()).as_bytes());
@@ -92,8 +97,10 @@ impl Interim {
             }
         }
         head.extend_from_slice(b"\r\n");
+
         let mut queue = self.queue();
-        if queue.request == number && queue.bytes.len() + head.len() <= MAX_QUEUED_BYTES {
+        let has_room = queue.bytes.len() + head.len() <= MAX_QUEUED_BYTES;
+        if queue.request == number && has_room {
             queue.bytes.extend_from_slice(&head);
             self.0.more.notify_one();
         }

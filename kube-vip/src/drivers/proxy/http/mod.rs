@@ -49,7 +49,8 @@ pub(super) async fn serve(
     if !settings.admits(client.ip().to_canonical()) {
         // Dropping the record writes its line to the access log.
         Record::new(settings, client).end = End::Denied;
-        return socket::reset(&stream);
+        socket::reset_on_close(&stream);
+        return;
     }
 
     let activity = Activity::new();

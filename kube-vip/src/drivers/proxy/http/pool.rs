@@ -96,13 +96,14 @@ impl Pool {
         if settings.mode == Mode::Gateway {
             options.set_tcp_user_timeout(Some(ACK_TIMEOUT))?;
         } else if origin != Origin::NewForTunnel {
-            // Close with a reset later: each client opens a connection, so TIME-WAIT would use up the ports. Only a
-            // tunnel closes with data to send.
-            socket::reset(&stream);
+            // Each client opens a connection, so TIME-WAIT would use up the ports. Only a tunnel closes with data to
+            // send.
+            socket::reset_on_close(&stream);
         }
 
         let socket = stream.as_raw_fd();
-        let sender = match server.trust.as_ref().filter(|_| server.target.tls) {
+        let tls_trust = if server.target.tls { server.trust.as_ref() } else { None };
+        let sender = match tls_trust {
             None if origin == Origin::NewForTunnel => handshake(stream, &server).await?,
             None => handshake(ServerStream(stream), &server).await?,
             Some(trust) => {

@@ -12,19 +12,29 @@ use crate::drivers::proxy::settings::Mode;
 /// Requires at most one `Host` (RFC 9112 §3.2) and no transfer coding other than chunked (§6.1). A gateway also needs
 /// that header to be valid, and rejects CONNECT. hyper has already resolved conflicting lengths (§6.3).
 pub(super) fn check<B>(request: &Request<B>, mode: Mode) -> Result<(), ProxyError> {
+    const NOT_ONE_HOST: ProxyError = ProxyError::Refused("expected exactly one Host header");
+
     let headers = request.headers();
     let mut hosts = headers.get_all(header::HOST).iter();
-    match (hosts.next(), hosts.next()) {
-        (_, None) if mode != Mode::Gateway => {}
-        (Some(host), None) if is_valid_host(host) => {}
-        // HTTP/1.0 has no mandatory `Host` header.
-        (None, _) if request.version() != Version::HTTP_11 => {}
-        (Some(_), None) => return Err(ProxyError::Refused("invalid Host header")),
-        _ => return Err(ProxyError::Refused("expected exactly one Host header")),
+    let host = hosts.next();
+    if hosts.next().is_some() {
+        return Err(NOT_ONE_HOST);
     }
-    if mode == Mode::Gateway && request.method() == Method::CONNECT {
-        return Err(ProxyError::Refused("CONNECT is not supported"));
+
+    if mode == Mode::Gateway {
+        match host {
+            Some(host) if !is_valid_host(host) => {
+                return Err(ProxyError::Refused("invalid Host header"));
+            }
+            // HTTP/1.0 has no mandatory `Host` header.
+            None if request.version() == Version::HTTP_11 => return Err(NOT_ONE_HOST),
+            _ => {}
+        }
+        if request.method() == Method::CONNECT {
+            return Err(ProxyError::Refused("CONNECT is not supported"));
+        }
     }
+
     if has_supported_transfer_coding(headers) { Ok(()) } else { Err(ProxyError::Coding) }
 }
 
@@ -62,11 +72,13 @@ pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<Respons
 fn trace_response<B>(request: &Request<B>) -> Response<Full<Bytes>> {
     const SECRET: [header::HeaderName; 3] =
         [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
+
     let mut text = format!("TRACE {} {:?}\r\n", request.uri(), request.version()).into_bytes();
     for (name, value) in request.headers().iter().filter(|(name, _)| !SECRET.contains(name)) {
         text.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
     }
     text.extend(b"\r\n");
+
     let mut response = Response::new(Full::new(Bytes::from(text)));
     let kind = HeaderValue::from_static("message/http");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);

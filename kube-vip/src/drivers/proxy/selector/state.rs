@@ -43,6 +43,12 @@ pub(super) struct Waiter {
     pub(super) sender: oneshot::Sender<Assignment>,
 }
 
+impl Waiter {
+    fn takes_any_server(&self) -> bool {
+        self.awaited.is_none() && self.avoided.is_empty()
+    }
+}
+
 /// The backends that one client may get.
 struct Eligible<'a> {
     /// The client's previous backend, if it is still usable.
@@ -121,8 +127,11 @@ impl State {
 
         for upstream in &proxy.upstreams {
             // A change of weight does not make it another backend.
-            let key = (HttpBackend { weight: 0, ..upstream.backend.clone() }, proxy.trust.clone());
-            let mut backend = old.remove(&key).unwrap_or_else(|| Backend::new(key.0, key.1));
+            let target = HttpBackend { weight: 0, ..upstream.backend.clone() };
+            let key = (target, proxy.trust.clone());
+            let known = old.remove(&key);
+            let (target, trust) = key;
+            let mut backend = known.unwrap_or_else(|| Backend::new(target, trust));
 
             let address = backend.address();
             let count: &mut u16 = counts_by_ip.entry(address.ip()).or_default();
@@ -157,10 +166,10 @@ impl State {
         let settings = &*self.settings;
         let is_single = settings.options.algorithm == Algorithm::Single;
         let mut clients = settings.affinity.map(|_| lock(&self.clients));
-        let previous_id = match &clients {
-            _ if is_single => self.last,
-            Some(clients) => clients.get(client),
-            None => None,
+        let previous_id = if is_single {
+            self.last
+        } else {
+            clients.as_ref().and_then(|clients| clients.get(client))
         };
 
         let Eligible { previous, candidates, has_pending } =
@@ -179,7 +188,9 @@ impl State {
         }
 
         self.last = Some(backend.id);
-        if let Some((clients, lifetime)) = clients.as_mut().zip(settings.affinity) {
+        if let Some(clients) = &mut clients
+            && let Some(lifetime) = settings.affinity
+        {
             clients.insert(client, backend.id, lifetime);
         }
         backend.server.open.fetch_add(1, Ordering::Relaxed);
@@ -237,30 +248,30 @@ impl State {
                 continue;
             }
 
-            match self.choose(waiter.client, &waiter.avoided) {
-                Choice::Server(server) => served.push((waiter, server)),
+            let is_room_used_up = match self.choose(waiter.client, &waiter.avoided) {
+                Choice::Server(server) => {
+                    served.push((waiter, server));
+                    true
+                }
                 Choice::Nobody => {
                     // A waiter that is not put back is dropped, which fails its request.
-                    if waiter.awaited.is_none() && waiter.avoided.is_empty() {
+                    if waiter.takes_any_server() {
                         self.queue.insert(index, waiter);
                         index += 1;
                     }
-                    continue;
+                    false
                 }
                 Choice::Full(awaited) => {
-                    let could_use_any = awaited.is_none() && waiter.avoided.is_empty();
                     waiter.awaited = awaited;
+                    let has_tried_all_servers = waiter.takes_any_server();
                     self.queue.insert(index, waiter);
                     index += 1;
-                    // If a waiter that could use any server finds no room, the freed room is gone.
-                    if freed.is_none() || !could_use_any {
-                        continue;
-                    }
+                    has_tried_all_servers
                 }
-            }
+            };
 
             // One connection's room serves one waiter.
-            if freed.is_some() {
+            if freed.is_some() && is_room_used_up {
                 break;
             }
         }
@@ -284,10 +295,10 @@ fn update_backend(backend: &mut Backend, upstream: &Upstream, settings: &Setting
     backend.draining_since = is_drained.then(|| backend.draining_since.unwrap_or(now));
 
     let is_backup = own_options.is_some_and(|own| own.backup_rank.is_some());
+    let closes_as_failed = options.closes_failed && upstream.excluded;
+    let closes_as_unused_backup = options.closes_backups && is_backup && is_drained;
     backend.is_revoked = false;
-    if options.closes_failed && upstream.excluded
-        || options.closes_backups && is_backup && is_drained
-    {
+    if closes_as_failed || closes_as_unused_backup {
         backend.revoke();
     }
 }

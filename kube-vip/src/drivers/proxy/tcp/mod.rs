@@ -26,7 +26,8 @@ pub(super) async fn serve(client: TcpStream, session: Session, settings: Arc<Set
         Err(end) => {
             session.traffic().failed.fetch_add(1, Ordering::Relaxed);
             record.end = end;
-            return socket::reset(&client);
+            socket::reset_on_close(&client);
+            return;
         }
     };
 

@@ -74,8 +74,8 @@ impl Relay {
             let expiry = self.idle_limit(timeouts).map(|limit| last_activity + limit);
             // One timer serves both deadlines: first the start of keepalives, if that comes earlier, then the idle
             // timeout.
-            if let Some(time) =
-                keepalive_at.filter(|time| expiry.is_none_or(|expiry| *time < expiry))
+            if let Some(time) = keepalive_at
+                && expiry.is_none_or(|expiry| time < expiry)
             {
                 ready!(poll_deadline(timer.as_mut(), context, time));
                 socket::enable_keepalive(&SockRef::from(&self.server));
@@ -109,7 +109,10 @@ impl Relay {
         }
 
         self.is_finished = request.is_closed && response.is_closed;
-        self.first_close.filter(|_| self.is_finished).map_or(Poll::Pending, Poll::Ready)
+        match self.first_close {
+            Some(end) if self.is_finished => Poll::Ready(end),
+            _ => Poll::Pending,
+        }
     }
 
     /// Changes whenever a side sends, receives or closes.
@@ -144,8 +147,8 @@ impl Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         if !self.is_finished {
-            socket::reset(&self.client);
-            socket::reset(&self.server);
+            socket::reset_on_close(&self.client);
+            socket::reset_on_close(&self.server);
         }
     }
 }
@@ -169,35 +172,58 @@ impl Direction {
         to: &mut TcpStream,
         opposite: &Self,
     ) -> Poll<io::Result<()>> {
-        let (mut from, mut to) = (Pin::new(from), Pin::new(to));
         BUFFER.with_borrow_mut(|buffer| {
             while !self.is_closed {
                 if !self.unsent.is_empty() {
-                    let result = ready!(to.as_mut().poll_write(context, &self.unsent));
-                    match self.note_write(result, self.unsent.len()) {
-                        count if count < self.unsent.len() => self.unsent.advance(count),
-                        _ => self.unsent = Bytes::new(),
-                    }
+                    ready!(self.poll_write_unsent(context, to));
                     continue;
                 }
+
                 let mut read = ReadBuf::new(buffer);
-                ready!(from.as_mut().poll_read(context, &mut read))?;
-                self.bytes += read.filled().len() as u64;
-                self.is_closed = read.filled().is_empty();
-                if !self.is_closed {
-                    let count = self.note_write(to.try_write(read.filled()), read.filled().len());
-                    self.unsent = Bytes::copy_from_slice(&read.filled()[count..]);
-                } else if let Some(error) = opposite.error {
-                    // The end of the stream was really a reset, whose error a write in the other direction has
-                    // consumed.
-                    return Poll::Ready(Err(error.into()));
-                } else if !opposite.is_closed {
-                    // Pass the half-close on. Once both directions are closed, closing the socket sends the FIN.
-                    let _ = to.as_mut().poll_shutdown(context);
+                ready!(Pin::new(&mut *from).poll_read(context, &mut read))?;
+                let data = read.filled();
+                if data.is_empty() {
+                    return Poll::Ready(self.pass_on_close(context, to, opposite));
                 }
+
+                self.bytes += data.len() as u64;
+                let written = self.note_write(to.try_write(data), data.len());
+                self.unsent = Bytes::copy_from_slice(&data[written..]);
             }
             Poll::Ready(Ok(()))
         })
+    }
+
+    /// Writes as much of the unsent data as `to` takes at once, and frees its memory when none is left.
+    fn poll_write_unsent(&mut self, context: &mut Context<'_>, to: &mut TcpStream) -> Poll<()> {
+        let result = ready!(Pin::new(to).poll_write(context, &self.unsent));
+        let written = self.note_write(result, self.unsent.len());
+        if written < self.unsent.len() {
+            self.unsent.advance(written);
+        } else {
+            self.unsent = Bytes::new();
+        }
+        Poll::Ready(())
+    }
+
+    /// Closes this direction at the end of its stream. Fails if that end was really a reset.
+    fn pass_on_close(
+        &mut self,
+        context: &mut Context<'_>,
+        to: &mut TcpStream,
+        opposite: &Self,
+    ) -> io::Result<()> {
+        self.is_closed = true;
+
+        // A write in the other direction has consumed the reset's error.
+        if let Some(error) = opposite.error {
+            return Err(error.into());
+        }
+        // Once both directions are closed, closing the socket sends the FIN.
+        if !opposite.is_closed {
+            let _ = Pin::new(to).poll_shutdown(context);
+        }
+        Ok(())
     }
 
     /// Returns how many of `length` bytes a write has disposed of; after a failure, all of them. A failed write ends
