@@ -125,9 +125,10 @@ pub fn follow(mut asked: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet
 async fn probe(inputs: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
     for pause in PAUSES {
         sleep(Duration::from_secs(pause)).await;
-        let asked = inputs.clone();
-        let answered = spawn_blocking(move || asked.responders()).await.map_err(io::Error::other);
-        let mut responders = answered.flatten().unwrap_or_else(|error| {
+        let flux_probe = inputs.clone();
+        let task = spawn_blocking(move || flux_probe.responders());
+        let result = task.await.map_err(io::Error::other).flatten();
+        let mut responders = result.unwrap_or_else(|error| {
             warn!(%error, "failed to probe for ARP flux");
             BTreeSet::new()
         });
@@ -135,8 +136,12 @@ async fn probe(inputs: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
         responders.extend(inputs.parents.iter().cloned());
         found.send_if_modified(|before| {
             // The mitigation silences an interface, so it stays listed while it is a candidate.
-            responders
-                .extend(before.iter().filter(|name| inputs.others.contains_key(*name)).cloned());
+            for name in before.iter() {
+                if inputs.others.contains_key(name) {
+                    responders.insert(name.clone());
+                }
+            }
+
             let has_changed = *before != responders;
             *before = responders;
             has_changed
@@ -155,7 +160,8 @@ mod tests {
     #[test]
     fn only_interfaces_that_could_answer_for_the_uplink_are_probed() {
         let kind = |kind: &str, link| Link { kind: kind.to_owned(), carrier: true, ..link };
-        let (eth0, mv0) = (kind("", link(1, &["10.1.0.1/24"])), link(2, &["10.0.0.1/24"]));
+        let eth0 = kind("", link(1, &["10.1.0.1/24"]));
+        let mv0 = link(2, &["10.0.0.1/24"]);
         let links = [
             ("lo", kind("", link(0, &["127.0.0.1/8"]))),
             ("mv0", Link { parent: Some(eth0.index), ..kind("macvlan", mv0.clone()) }),

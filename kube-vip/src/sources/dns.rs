@@ -239,7 +239,8 @@ mod tests {
 
     #[test]
     fn an_address_is_retained_for_a_while_after_it_leaves_dns() {
-        let (mut history, start) = (AddressHistory::default(), Instant::now());
+        let mut history = AddressHistory::default();
+        let start = Instant::now();
         let mut at = |seconds, now: &[&str]| {
             history.record(&addresses(now), start + Duration::from_secs(seconds));
             history.addresses()

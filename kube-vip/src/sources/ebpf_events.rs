@@ -36,7 +36,7 @@ pub(crate) async fn dispatch(
     while let Ok(mut ready) = events.readable_mut().await {
         while let Some(record) = ready.get_inner_mut().next() {
             // Drop the event if its receiver's queue is full.
-            match decode(&record) {
+            match decode_or_log(&record) {
                 Some(Notification::Claim(claim)) => drop(claims.try_send(claim)),
                 Some(Notification::ClientMoved(client)) => drop(moved.try_send(client)),
                 Some(Notification::Refusal) => refused.notify_one(),
@@ -53,9 +53,8 @@ enum Notification {
     Refusal,
 }
 
-/// Decodes a ring buffer record. `None` if it is invalid or unknown, or only needs logging, which
-/// happens here.
-fn decode(record: &[u8]) -> Option<Notification> {
+/// Decodes a ring buffer record. `None` if it is invalid or unknown, or only needs logging.
+fn decode_or_log(record: &[u8]) -> Option<Notification> {
     let event = event(record)?;
     let by = match event.kind {
         ARP_CONFLICT => "ARP",
@@ -78,10 +77,10 @@ fn decode(record: &[u8]) -> Option<Notification> {
 
     let address = event.address.to_ip();
     let mac = Mac(event.mac.octets);
-    let interface = if_indextoname(event.ifindex).map_or_else(
-        |_| format!("ifindex {}", event.ifindex),
-        |name| name.to_string_lossy().into_owned(),
-    );
+    let interface = match if_indextoname(event.ifindex) {
+        Ok(name) => name.to_string_lossy().into_owned(),
+        Err(_) => format!("ifindex {}", event.ifindex),
+    };
     Some(Notification::Claim(Claim { address, mac, interface, by }))
 }
 

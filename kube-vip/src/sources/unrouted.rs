@@ -51,7 +51,7 @@ pub(crate) struct Unrouted {
 struct Route {
     destination: IpNet,
     /// False if it says that there is no route.
-    covers: bool,
+    counts_as_routed: bool,
     is_ban: bool,
 }
 
@@ -116,7 +116,11 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
         RouteNetlinkMessage::deserialize(&header, payload)
     else {
         // A route that cannot be parsed may lead anywhere, so it counts as a default route.
-        return Some(Route { destination: IpNet::new_assert(any, 0), covers: true, is_ban: false });
+        return Some(Route {
+            destination: IpNet::new_assert(any, 0),
+            counts_as_routed: true,
+            is_ban: false,
+        });
     };
 
     let mut address = any;
@@ -130,7 +134,7 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
     let destination = IpNet::new(address, route.header.destination_prefix_length).ok()?;
 
     // A deliberate ban is no gap, or the owner would serve the client. fail2ban makes single addresses unreachable.
-    let covers = match route.header.kind {
+    let counts_as_routed = match route.header.kind {
         RouteType::Unicast => true,
         _ if route.header.table != RouteHeader::RT_TABLE_MAIN => return None,
         RouteType::Unreachable => destination.prefix_len() == destination.max_prefix_len(),
@@ -142,7 +146,7 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
     let is_ban = destination.prefix_len() > 0
         && route.header.kind != RouteType::Unicast
         && route.header.protocol == RouteProtocol::Boot;
-    Some(Route { destination, covers, is_ban })
+    Some(Route { destination, counts_as_routed, is_ban })
 }
 
 /// The parts of `all` whose most specific route is missing or unreachable.
@@ -158,15 +162,15 @@ fn gaps(all: IpNet, routes: &[Route]) -> Vec<IpNet> {
 /// `is_routed` is what less specific routes say about it.
 fn add_gaps(network: IpNet, routes: &[Route], mut is_routed: bool, gaps: &mut Vec<IpNet>) {
     let inside = routes.iter().filter(|route| network.contains(&route.destination));
-    let (own, smaller): (Vec<Route>, Vec<Route>) =
+    let (exact, more_specific): (Vec<Route>, Vec<Route>) =
         inside.partition(|route| route.destination.prefix_len() == network.prefix_len());
-    if !own.is_empty() {
-        is_routed = own.iter().any(|route| route.covers);
+    if !exact.is_empty() {
+        is_routed = exact.iter().any(|route| route.counts_as_routed);
     }
 
-    if smaller.iter().any(|route| route.covers != is_routed) {
+    if more_specific.iter().any(|route| route.counts_as_routed != is_routed) {
         for half in network.subnets(network.prefix_len() + 1).into_iter().flatten() {
-            add_gaps(half, &smaller, is_routed, gaps);
+            add_gaps(half, &more_specific, is_routed, gaps);
         }
     } else if !is_routed && gaps.len() < MAX_NETWORKS {
         gaps.push(network);
@@ -182,7 +186,11 @@ mod tests {
         let mut routes = Vec::new();
         for text in texts {
             let destination = text.trim_start_matches('!').parse().unwrap();
-            routes.push(Route { destination, covers: !text.starts_with('!'), is_ban: false });
+            routes.push(Route {
+                destination,
+                counts_as_routed: !text.starts_with('!'),
+                is_ban: false,
+            });
         }
         gaps(IpNet::default(), &routes).iter().map(IpNet::to_string).collect()
     }

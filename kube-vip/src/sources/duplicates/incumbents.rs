@@ -37,8 +37,10 @@ impl Incumbents {
         answer: Option<Mac>,
         now: Instant,
     ) -> Option<Mac> {
-        let known = self.in_use.remove(&address).filter(|(_, at)| now - *at < MAX_GAP);
-        let mut history = known.map(|(history, _)| history).unwrap_or_default();
+        let mut history = match self.in_use.remove(&address) {
+            Some((history, probed_at)) if now - probed_at < MAX_GAP => history,
+            _ => ProbeHistory::default(),
+        };
         let presence = history.presence();
         history.record_probe(answer.map_or(ProbeResult::Nobody, ProbeResult::Somebody), now);
 
@@ -59,8 +61,8 @@ impl Incumbents {
 
     /// The vacated addresses, if a probe for returning hosts is due.
     pub(crate) fn take_due(&mut self, now: Instant) -> BTreeSet<IpAddr> {
-        self.in_use.retain(|_, (_, at)| now - *at < MAX_GAP);
-        self.vacated.retain(|_, at| now - *at < WATCH_TIME);
+        self.in_use.retain(|_, (_, probed_at)| now - *probed_at < MAX_GAP);
+        self.vacated.retain(|_, vacated_at| now - *vacated_at < WATCH_TIME);
 
         let Some(latest) = self.vacated.values().max() else { return BTreeSet::new() };
         // The longer ago the last host left, the rarer the probes.
@@ -83,7 +85,8 @@ mod tests {
 
     #[test]
     fn a_previous_responder_delays_the_claim_and_is_probed_afterwards() {
-        let (mut incumbents, start) = (Incumbents::default(), Instant::now());
+        let mut incumbents = Incumbents::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         for (seconds, answer, expected) in
             [(0, SPEAKER, SPEAKER), (27, SPEAKER, SPEAKER), (31, None, SPEAKER), (54, None, None)]
@@ -101,7 +104,8 @@ mod tests {
 
     #[test]
     fn a_transient_responder_does_not_delay_the_claim() {
-        let (mut incumbents, start) = (Incumbents::default(), Instant::now());
+        let mut incumbents = Incumbents::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         incumbents.record_probe(ADDRESS, SPEAKER, at(0));
         incumbents.record_probe(ADDRESS, SPEAKER, at(100));

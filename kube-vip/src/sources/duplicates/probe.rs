@@ -33,27 +33,40 @@ pub(crate) async fn find_in_use(
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
     tokio::task::spawn_blocking(move || {
         let mut found = probe_all(&addresses)?;
-        let segments: BTreeSet<Segment> =
+        let segments_with_reply: BTreeSet<Segment> =
             found.keys().filter_map(|address| addresses.get(address)).copied().collect();
 
-        // Identify the nodes and ARP proxies on each segment that had a reply.
-        for segment in segments {
-            let near_nodes = nodes.iter().filter(|node| segment.network.contains(*node));
-            let node_macs = responders(segment, near_nodes.copied().collect())?;
-            let samples =
-                random_addresses(&segment.network).filter(|sample| !addresses.contains_key(sample));
-            let sample_macs = responders(segment, samples.collect())?;
-
+        for segment in segments_with_reply {
+            let ignored = node_and_proxy_macs(segment, &nodes, &addresses)?;
             found.retain(|address, mac| {
-                let is_proxy = sample_macs.iter().filter(|other| *other == mac).count() > 1;
                 let is_on_segment = addresses.get(address) == Some(&segment);
-                let is_ignored = is_on_segment && (node_macs.contains(mac) || is_proxy);
-                !is_ignored
+                !is_on_segment || !ignored.contains(mac)
             });
         }
         Ok(found)
     })
     .await?
+}
+
+/// The MAC addresses of the `nodes` and ARP proxies on a segment. Blocks.
+fn node_and_proxy_macs(
+    segment: Segment,
+    nodes: &BTreeSet<IpAddr>,
+    targets: &BTreeMap<IpAddr, Segment>,
+) -> io::Result<Vec<Mac>> {
+    let on_link_nodes = nodes.iter().filter(|node| segment.network.contains(*node));
+    let mut macs = responders(segment, on_link_nodes.copied().collect())?;
+
+    // A host that answers for several random addresses is a proxy.
+    let samples = random_addresses(&segment.network).filter(|sample| !targets.contains_key(sample));
+    let sample_macs = responders(segment, samples.collect())?;
+    for mac in &sample_macs {
+        let answers = sample_macs.iter().filter(|other| *other == mac).count();
+        if answers > 1 {
+            macs.push(*mac);
+        }
+    }
+    Ok(macs)
 }
 
 /// The MAC address of each of `addresses` that is in use on a segment. Blocks.

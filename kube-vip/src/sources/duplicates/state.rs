@@ -18,9 +18,14 @@ pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct ProbeHistory {
     answer: ProbeResult,
-    /// The times of the first and the latest reply.
-    replies: Option<(Instant, Instant)>,
+    replies: Option<ReplyTimes>,
     due: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ReplyTimes {
+    first: Instant,
+    latest: Instant,
 }
 
 impl Default for ProbeHistory {
@@ -32,23 +37,25 @@ impl Default for ProbeHistory {
 impl ProbeHistory {
     /// Records a probe result and schedules the next probe.
     pub(super) fn record_probe(&mut self, answer: ProbeResult, now: Instant) {
-        if answer == ProbeResult::Nobody {
-            // A host may return until it has been silent for as long as it was seen.
-            let may_return = self
-                .replies
-                .is_some_and(|(since, last)| now - last < (last - since).min(MAX_SILENCE));
-            if !may_return {
-                *self = Self::default();
-                return;
-            }
-        } else {
-            self.replies = Some((self.replies.map_or(now, |(since, _)| since), now));
+        let first_reply = self.replies.map_or(now, |replies| replies.first);
+        if answer != ProbeResult::Nobody {
+            self.replies = Some(ReplyTimes { first: first_reply, latest: now });
             self.answer = answer;
+        } else if !self.may_return(now) {
+            *self = Self::default();
+            return;
         }
 
         // The longer the address has been in use, the rarer the probes.
-        let since = self.replies.map_or(now, |(since, _)| since);
-        self.due = Some(now + ((now - since) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL));
+        let interval = ((now - first_reply) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        self.due = Some(now + interval);
+    }
+
+    /// A host may return until it has been silent for as long as it was seen.
+    fn may_return(&self, now: Instant) -> bool {
+        let Some(replies) = self.replies else { return false };
+        let silence = now - replies.latest;
+        silence < self.presence().min(MAX_SILENCE)
     }
 
     pub(super) fn answer(&self) -> &ProbeResult {
@@ -57,7 +64,7 @@ impl ProbeHistory {
 
     /// The time from the first reply to the latest.
     pub(super) fn presence(&self) -> Duration {
-        self.replies.map_or(Duration::ZERO, |(since, last)| last - since)
+        self.replies.map_or(Duration::ZERO, |replies| replies.latest - replies.first)
     }
 
     /// When to probe again; `None` if the address is free.
@@ -77,7 +84,8 @@ mod tests {
 
     /// Applies probe results as (seconds, answered), and returns whether the address counts as in use after each.
     fn taken(answers: &[(u64, bool)]) -> Vec<bool> {
-        let (mut history, start) = (ProbeHistory::default(), Instant::now());
+        let mut history = ProbeHistory::default();
+        let start = Instant::now();
         let mac = Mac([2, 0, 0, 0, 0, 1]);
         let of = |(at, there): &(u64, bool)| {
             let somebody = ProbeResult::Somebody(mac);
@@ -106,7 +114,8 @@ mod tests {
 
     #[test]
     fn a_lasting_conflict_is_probed_less_often() {
-        let (mut history, start) = (ProbeHistory::default(), Instant::now());
+        let mut history = ProbeHistory::default();
+        let start = Instant::now();
         let mut pauses = Vec::new();
         let mut now = start;
         while now < start + Duration::from_secs(120) {

@@ -30,7 +30,7 @@ type Addresses = BTreeSet<IpAddr>;
 
 struct Resolver {
     /// The configuration as it was loaded, without the resolved backends.
-    written: Config,
+    loaded: Config,
     addresses: BTreeMap<String, Addresses>,
     errors: BTreeMap<String, String>,
     /// Lookups cannot be cancelled, so each name has at most one.
@@ -45,7 +45,7 @@ pub(crate) async fn resolve_names(source: Source) -> Source {
     let saved = StateFile::new(&run_dir(), &source.config.instance, "names", "");
     let (addresses, _age) = saved.read().unwrap_or_default();
     let mut resolver = Resolver {
-        written: source.config,
+        loaded: source.config,
         addresses,
         errors: BTreeMap::new(),
         running: BTreeSet::new(),
@@ -78,13 +78,13 @@ impl Resolver {
                     let change = change?;
                     file_error = change.as_ref().err().cloned();
                     match change {
-                        Ok(Change::All(config, _)) => self.written = *config,
+                        Ok(Change::All(config, _)) => self.loaded = *config,
                         other => sender.send(other).await.ok()?,
                     }
                     self.await_new_names().await;
                     file_error.is_none()
                 }
-                _ = ticks.tick(), if !self.written.features.host.balancers.is_empty() => {
+                _ = ticks.tick(), if !self.loaded.features.host.balancers.is_empty() => {
                     self.start_lookups();
                     false
                 }
@@ -104,7 +104,7 @@ impl Resolver {
     }
 
     fn start_lookups(&mut self) {
-        let balancers = self.written.features.host.balancers.values();
+        let balancers = self.loaded.features.host.balancers.values();
         let backends = balancers.flat_map(|balancer| &balancer.names);
         let names: BTreeSet<_> = backends.map(|backend| backend.name.clone()).collect();
         self.addresses.retain(|name, _| names.contains(name));
@@ -167,7 +167,7 @@ impl Resolver {
     /// The loaded configuration with the resolved backends, and a notice for each name whose lookup
     /// fails.
     async fn config(&self) -> Config {
-        let mut config = self.written.clone();
+        let mut config = self.loaded.clone();
         let mut own = config.local_peer.addresses.clone();
         if own.is_empty()
             && !self.addresses.is_empty()
@@ -198,11 +198,8 @@ impl Resolver {
 /// `own` stands in for loopback, which the kernel cannot balance to: Debian resolves a host's own name to 127.0.1.1.
 fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, own: &[IpAddr]) {
     for balancer in &mut config.load_balancers {
-        let Some(options) =
-            Arc::make_mut(&mut config.features).host.balancers.get_mut(&balancer.name)
-        else {
-            continue;
-        };
+        let features = Arc::make_mut(&mut config.features);
+        let Some(options) = features.host.balancers.get_mut(&balancer.name) else { continue };
 
         let mut backends = balancer.backends.to_vec();
         let needs_ipv6 = !options.is_proxied && balancer.on(&config.vips).any(IpAddr::is_ipv6);
@@ -217,10 +214,13 @@ fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, ow
 
             let port = named.port;
             for address in found {
-                if backends.iter().any(|backend| backend.address == address && backend.port == port)
-                {
+                let is_listed = backends
+                    .iter()
+                    .any(|backend| backend.address == address && backend.port == port);
+                if is_listed {
                     continue;
                 }
+
                 backends.push(Backend { address, port, weight: named.weight, node: None });
                 if named.options != BackendOptions::default() {
                     options.backends.insert((address, port).into(), named.options.clone());
@@ -240,13 +240,24 @@ fn usable_addresses(
     for_loopback: Option<&[IpAddr]>,
     vips: &Vips,
 ) -> Vec<IpAddr> {
-    let found = resolved.iter().filter_map(|address| match for_loopback {
-        Some(own) if address.is_loopback() => {
-            own.iter().find(|own| own.is_ipv4() == address.is_ipv4() && is_usable(**own, vips))
+    let mut usable = Vec::new();
+    for address in resolved {
+        let candidate = match for_loopback {
+            Some(own) if address.is_loopback() => {
+                own.iter().find(|own| own.is_ipv4() == address.is_ipv4() && is_usable(**own, vips))
+            }
+            _ => Some(address),
+        };
+        if let Some(&candidate) = candidate
+            && is_usable(candidate, vips)
+        {
+            usable.push(candidate);
         }
-        _ => Some(address),
-    });
-    found.copied().filter(|address| is_usable(*address, vips)).take(MAX_ADDRESSES).collect()
+        if usable.len() == MAX_ADDRESSES {
+            break;
+        }
+    }
+    usable
 }
 
 /// Whether a backend can have `address`.

@@ -123,22 +123,19 @@ impl Watcher {
 
         let (content, bytes) = self.read_until_stable().await;
         let is_known = self.seen.as_ref() == Some(&content);
-        match &bytes {
-            Err(_)
-                if !is_known
-                    && self.read_failures + 1 < MAX_READ_FAILURES
-                    && self.seen.is_some() =>
-            {
-                // An editor may be about to recreate the file.
+        if bytes.is_ok() {
+            self.read_failures = 0;
+            self.stamp = stamp.filter(|stamp| !stamp.is_fresh());
+        } else {
+            // An editor may be about to recreate the file.
+            let is_new_failure = self.seen.is_some() && !is_known;
+            if is_new_failure && self.read_failures + 1 < MAX_READ_FAILURES {
                 self.read_failures += 1;
                 return None;
             }
-            Err(_) => self.stamp = None,
-            Ok(_) => {
-                self.read_failures = 0;
-                self.stamp = stamp.filter(|stamp| !stamp.is_fresh());
-            }
+            self.stamp = None;
         }
+
         if is_known {
             return None;
         }

@@ -58,14 +58,17 @@ fn warn_of_rules(
         policy.is_automatic_beside_proxy(frontend) && has_remote_backend(frontend);
 
     unreported.retain(|rule| {
-        let missed = subject.blind_rule(rule).or_else(|| subject.skipped_rule(rule, policy));
-        let is_missed = missed.is_some();
-        let partial = || subject.partial_rule(rule, policy).filter(|_| skips_netfilter_at_owner);
-        let Some(warning) = missed.or_else(partial) else { return true };
+        let mut warning =
+            subject.blind_rule_warning(rule).or_else(|| subject.skipped_rule_warning(rule, policy));
+        let misses_all = warning.is_some();
+        if !misses_all && skips_netfilter_at_owner {
+            warning = subject.partial_rule_warning(rule, policy);
+        }
+        let Some(warning) = warning else { return true };
 
         // A chain's first rule that sees nothing matters more than one that sees a part.
         let key = (rule.chain.to_string(), *port);
-        if is_missed && keys_with_missed_rule.insert(key.clone()) {
+        if misses_all && keys_with_missed_rule.insert(key.clone()) {
             report.warnings.remove(&key);
         }
         if report.warnings.len() < MAX_WARNINGS {
@@ -183,7 +186,7 @@ impl Subject<'_> {
         match rule.position.stage {
             Stage::BeforeNat | Stage::Nat => rule.matches(self.port),
             Stage::AfterNat | Stage::Forward if rule.position.shortcut.is_none() => {
-                self.backends().iter().any(|backend| rule.matches(backend))
+                self.matches_any_backend(rule)
             }
             _ => false,
         }
@@ -194,7 +197,7 @@ impl Subject<'_> {
     }
 
     /// The warning for a rule that names the frontend, but sees the backend.
-    fn blind_rule(&self, rule: &Rule) -> Option<String> {
+    fn blind_rule_warning(&self, rule: &Rule) -> Option<String> {
         if (self.uses_netfilter && rule.sees_vip()) || !self.is_named_by(rule) {
             return None;
         }
@@ -210,7 +213,7 @@ impl Subject<'_> {
     }
 
     /// The warning for a rule that needs the fast path, while another one needs netfilter.
-    fn skipped_rule(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
+    fn skipped_rule_warning(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
         let is_skipped = self.uses_netfilter
             && policy.is_automatic_beside_proxy(self.frontend)
             && policy.needs_fast_path(rule, self.port, self.frontend);
@@ -228,20 +231,26 @@ impl Subject<'_> {
     }
 
     /// The warning for a rule that would keep clients out at the owner, which forwards them without netfilter.
-    fn partial_rule(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
+    fn partial_rule_warning(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
         let is_on_path = match rule.position.stage {
             Stage::BeforeNat | Stage::AfterNat | Stage::Forward => true,
             Stage::Input => policy.has_host_network_pod(self.port, self.frontend),
             _ => false,
         };
-        let bans = rule.selector.bans_clients()
+        let bans_clients = rule.selector.bans_clients()
             && rule.position.shortcut.is_none()
-            && (rule.matches(self.port)
-                || self.backends().iter().any(|backend| rule.matches(backend)));
-        let closes = !accepts(rule) && self.is_named_by(rule);
+            && (rule.matches(self.port) || self.matches_any_backend(rule));
+        let closes_port = !accepts(rule) && self.is_named_by(rule);
+        let keeps_clients_out = bans_clients || closes_port;
+        if !is_on_path || !keeps_clients_out {
+            return None;
+        }
 
-        (is_on_path && (bans || closes))
-            .then(|| partial_warning(&format!("{} sees", title(rule)), self.frontend))
+        Some(partial_warning(&format!("{} sees", title(rule)), self.frontend))
+    }
+
+    fn matches_any_backend(&self, rule: &Rule) -> bool {
+        self.backends().iter().any(|backend| rule.matches(backend))
     }
 
     /// Whether `rule` is aimed at this frontend: it matches the VIP and port, and either names the
@@ -262,10 +271,11 @@ impl Subject<'_> {
 
         // A rule that accepts a whole network is seldom meant for a VIP. Nor are the jumps to firewalld's zones.
         let is_jump = rule.selector.action == Action::Branch && !rule.sees_vip();
-        let mut backends = self.backends().into_iter();
-        !accepts(rule)
-            && !is_jump
-            && backends.any(|(address, ..)| !rule.matches(&(address, number, protocol)))
+        if accepts(rule) || is_jump {
+            return false;
+        }
+
+        self.backends().into_iter().any(|(address, ..)| !rule.matches(&(address, number, protocol)))
     }
 
     fn backends(&self) -> Vec<TransportAddr> {

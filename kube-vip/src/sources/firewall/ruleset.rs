@@ -123,13 +123,15 @@ impl Reader {
         firewall.has_kube_proxy |= old.has_kube_proxy;
         // Lost rules stay in force while the firewall may be reloading. The version then stays
         // unset, so that the next update reads again.
-        if let Some(whole) = with_lost_rules(&old, &firewall)
+        if let Some(merged) = with_lost_rules(&old, &firewall)
             && self.shrunk_at.get_or_insert(self.read_at).elapsed() < RELOAD_TIME
         {
-            firewall = whole;
+            firewall = merged;
         } else {
             self.shrunk_at = None;
-            self.version = firewall.error.is_none().then_some(version);
+            if firewall.error.is_none() {
+                self.version = Some(version);
+            }
         }
 
         if firewall != *old {
@@ -161,14 +163,14 @@ pub(super) fn with_lost_rules(old: &Firewall, new: &Firewall) -> Option<Firewall
 
     // A new rule counts at once. Only the lost rules that need netfilter are kept: they cannot
     // overrule it, and their return would cut off the fast path.
-    let mut whole = new.clone();
+    let mut merged = new.clone();
     for rule in &old.rules {
         let needs_netfilter = rule.closes_forwarding() || rule.selector.reads_nat_status;
         if needs_netfilter && !new.rules.iter().any(|kept| is_alike(kept, rule)) {
-            whole.rules.push(rule.clone());
+            merged.rules.push(rule.clone());
         }
     }
-    (whole.rules.len() > new.rules.len()).then_some(whole)
+    (merged.rules.len() > new.rules.len()).then_some(merged)
 }
 
 fn has_only_lost_rules(old: &Firewall, new: &Firewall) -> bool {

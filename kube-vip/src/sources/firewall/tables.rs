@@ -108,14 +108,19 @@ fn read_rules(
     chain: Option<&str>,
 ) -> Result<BTreeMap<String, Chain>> {
     // A netlink socket runs one dump at a time.
-    let for_sets = Filter::open()?;
+    let set_socket = Filter::open()?;
     let mut sets: BTreeMap<String, Rc<ListedSet>> = BTreeMap::new();
     let mut set_error = None;
     let mut list_set = |name: &str| {
-        Rc::clone(sets.entry(name.to_owned()).or_insert_with(|| {
-            let listed = for_sets.set(table, name).map_err(|error| set_error = Some(error));
-            listed.unwrap_or_default().into()
-        }))
+        let set =
+            sets.entry(name.to_owned()).or_insert_with(|| match set_socket.set(table, name) {
+                Ok(set) => Rc::new(set),
+                Err(error) => {
+                    set_error = Some(error);
+                    Rc::default()
+                }
+            });
+        Rc::clone(set)
     };
 
     let mut chains: BTreeMap<String, Chain> = BTreeMap::new();

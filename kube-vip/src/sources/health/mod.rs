@@ -117,13 +117,15 @@ impl Checks {
 
         // Receivers are not notified here, but by the tasks.
         self.healths.send_if_modified(|healths| {
-            let ended =
-                Healths::from_iter(healths.extract_if(.., |check, _| !wanted.contains(check)));
+            let ended: Healths =
+                healths.extract_if(.., |check, _| !wanted.contains(check)).collect();
             let history = History::new(&ended, saved);
-            let new = Vec::from_iter(wanted.iter().filter(|check| !self.tasks.contains_key(check)));
-            self.unreachable.send_modify(|checks| carry_over(checks, wanted, &new));
 
-            for (position, check) in (0..).zip(new) {
+            let added: Vec<_> =
+                wanted.iter().filter(|check| !self.tasks.contains_key(check)).collect();
+            self.unreachable.send_modify(|checks| carry_over(checks, wanted, &added));
+
+            for (position, check) in (0..).zip(added) {
                 let health = history.initial_health(check, now);
                 let task = task::run(
                     check.clone(),

@@ -40,8 +40,11 @@ impl SavedVerdicts {
         let mut verdicts = Verdicts::new();
         for (check, health) in healths {
             if health.sure && !check.how.held {
-                let error =
-                    (!health.up).then(|| health.error.clone().unwrap_or("recovering".into()));
+                let error = if health.up {
+                    None
+                } else {
+                    Some(health.error.clone().unwrap_or("recovering".into()))
+                };
                 verdicts.insert(check.question(), error);
             }
         }

@@ -90,7 +90,9 @@ mod tests {
     #[test]
     fn a_server_that_closes_every_connection_causes_few_extra_probes() {
         let started = Instant::now();
-        let (mut pace, mut now, mut looks) = (Schedule::new(PERIOD, started), started, 0);
+        let mut pace = Schedule::new(PERIOD, started);
+        let mut now = started;
+        let mut looks = 0;
         while now < started + 20 * PERIOD {
             pace.probed(now, false);
             pace.on_connection_closed(now);

@@ -42,24 +42,26 @@ pub(super) async fn run(
         let Ok(_permit) = slots.acquire().await else { return };
 
         // A shutdown waits only for the probes that are expected to end soon.
-        let is_awaited = state.health.sure && state.health.error.is_none() && !how.held;
-        let guard = is_awaited.then_some(Arc::clone(&in_progress).read_owned().await);
+        let delays_shutdown = state.health.sure && state.health.error.is_none() && !how.held;
+        let shutdown_guard = delays_shutdown.then_some(Arc::clone(&in_progress).read_owned().await);
 
         let started = Instant::now();
-        let was_held = prober.has_open_connection();
+        let had_connection = prober.has_open_connection();
         let outcome = prober.probe().await;
-        prober.hold_until_closed(guard);
+        prober.hold_until_closed(shutdown_guard);
 
         let is_refused = how.held && matches!(outcome, Outcome::Failed { is_refused: true, .. });
+        let failed_without_refusal = matches!(outcome, Outcome::Failed { is_refused: false, .. });
+        let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
+
         // A server that is shutting down may accept one more connection and close it without responding. A periodic
         // probe can run into that before the loss of the held connection is noticed.
         let was_closed_during_probe =
-            was_held && !prober.has_open_connection() && started.elapsed() < how.timeout;
-        let is_shutting_down = (was_closed_while_idle || was_closed_during_probe)
-            && matches!(outcome, Outcome::Failed { is_refused: false, .. });
+            had_connection && !prober.has_open_connection() && started.elapsed() < how.timeout;
+        let was_closed = was_closed_while_idle || was_closed_during_probe;
+        let is_shutting_down = was_closed && failed_without_refusal;
         state.schedule.probed(started, is_refused || is_shutting_down);
 
-        let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
         let before = state.health.clone();
         let is_conclusive = state.record_error(&check, outcome);
         if !is_conclusive {

@@ -8,7 +8,8 @@ use super::*;
 use crate::config::{CheckOptions, HealthCheck, HttpProbe, Probe};
 
 fn check(backend: SocketAddr, probe: Probe) -> Check {
-    let (period, timeout) = (Duration::from_millis(30), Duration::from_millis(500));
+    let period = Duration::from_millis(30);
+    let timeout = Duration::from_millis(500);
     Check { backend, how: HealthCheck { probe, period, timeout, ..HealthCheck::TCP } }
 }
 
@@ -217,7 +218,8 @@ async fn an_unreadable_ca_file_is_inconclusive() {
 
 #[tokio::test]
 async fn a_failure_names_a_check_port_that_is_not_the_backends() {
-    let ((_listener, address), (_, closed)) = (listener().await, listener().await);
+    let (_listener, address) = listener().await;
+    let (_, closed) = listener().await;
     let mut check = check(address, Probe::Tcp);
     check.how.port = Some(closed.port());
     let (_wanted, checks) = watch::channel([check.clone()].into());
@@ -269,8 +271,8 @@ async fn each_check_type_distinguishes_good_and_bad_responses() {
             "{{singleNode: true, interface: a, loadBalancers: [{{port: 1, healthCheck: {{timeout: 20s, {keys}}}}}]}}"
         );
         let config = crate::config::Config::parse(&text, "", "host").unwrap();
-        let (how, (listener, backend)) =
-            (config.health_checks().next().unwrap().1.clone(), listener().await);
+        let how = config.health_checks().next().unwrap().1.clone();
+        let (listener, backend) = listener().await;
         let server = async {
             let mut stream = listener.accept().await.unwrap().0;
             // A bar separates two segments.
@@ -294,7 +296,8 @@ async fn each_check_type_distinguishes_good_and_bad_responses() {
 
 #[tokio::test]
 async fn editing_a_check_does_not_admit_a_backend_that_failed_it() {
-    let ((_listener, address), mut checks) = (listener().await, Checks::default());
+    let (_listener, address) = listener().await;
+    let mut checks = Checks::default();
     let with_path = |path: &str| {
         let Probe::Http(http) = get() else { unreachable!() };
         check(address, Probe::Http(HttpProbe { path: path.into(), ..http }))

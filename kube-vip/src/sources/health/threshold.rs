@@ -12,38 +12,38 @@ pub(crate) enum Change {
 pub(crate) struct Threshold {
     up: bool,
     /// Consecutive results that contradict `up`.
-    against: u32,
+    contradictions: u32,
     fall: u32,
     rise: u32,
 }
 
 impl Threshold {
     pub(crate) fn new(up: bool, fall: u32, rise: u32) -> Self {
-        Self { up, against: 0, fall, rise }
+        Self { up, contradictions: 0, fall, rise }
     }
 
     /// Records a probe result and returns the transition, if any.
     pub(crate) fn record(&mut self, passed: bool) -> Option<Change> {
         if passed == self.up {
-            self.against = 0;
+            self.contradictions = 0;
             return None;
         }
 
-        self.against += 1;
+        self.contradictions += 1;
         let (needed, change) =
             if self.up { (self.fall, Change::Down) } else { (self.rise, Change::Up) };
-        if self.against < needed {
+        if self.contradictions < needed {
             return None;
         }
 
         self.up = !self.up;
-        self.against = 0;
+        self.contradictions = 0;
         Some(change)
     }
 
     /// Marks the backend down immediately, bypassing the threshold.
     pub(crate) fn force_down(&mut self) -> Option<Change> {
-        self.against = 0;
+        self.contradictions = 0;
         std::mem::replace(&mut self.up, false).then_some(Change::Down)
     }
 }
@@ -57,7 +57,8 @@ mod tests {
     /// Reference model: down after `fall` consecutive failures and up after `rise` consecutive successes, counted
     /// since the last transition.
     fn by_definition(results: &[bool], fall: usize, rise: usize) -> Vec<bool> {
-        let (mut up, mut since) = (true, 0);
+        let mut up = true;
+        let mut since = 0;
         let mut states = Vec::new();
         for end in 1..=results.len() {
             let needed = if up { fall } else { rise };

@@ -276,7 +276,8 @@ mod tests {
     #[test]
     fn dns_names_resolve_or_fall_back_to_the_status_address() {
         let names = names(&[("web.example", Ok("10.0.0.9")), ("lost.example", Err("gone"))]);
-        let (known, lost) = ("web.example", "lost.example");
+        let known = "web.example";
+        let lost = "lost.example";
         for (annotation, in_status, expected, error) in [
             (known, &["10.0.0.5"][..], &["10.0.0.9"][..], None),
             ("10.0.0.9,web.example", &[], &["10.0.0.9"], None),

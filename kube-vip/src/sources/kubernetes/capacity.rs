@@ -267,7 +267,8 @@ mod tests {
 
     #[test]
     fn capacity_has_a_minimum_and_is_twice_the_service_count() {
-        let (limits, port) = (Limits::default(), Port { port: 80, ..Port::default() });
+        let limits = Limits::default();
+        let port = Port { port: 80, ..Port::default() };
         let services = |count: usize| -> Services {
             let name = |it: usize| Name { namespace: "".into(), name: it.to_string().into() };
             let service = Service { ports: vec![port.clone()], ..Service::default() };
@@ -295,7 +296,9 @@ mod tests {
                     loadBalancers: [{port: 80, bindToVip: true, backends: [{address: 10.0.0.2}]}]\n";
         let mut balancer = Config::parse(text, "test", "a").unwrap().load_balancers[0].clone();
         balancer.backends = (0..50).map(backend).collect();
-        let (mut backends, mut others, capacity) = (Backends::default(), BTreeMap::new(), 100);
+        let mut backends = Backends::default();
+        let mut others = BTreeMap::new();
+        let capacity = 100;
         let mut count = 0;
         while backends.reserve(&balancer, &others, capacity) {
             count += 1;

@@ -123,16 +123,19 @@ fn vip_record(manager: &Manager, host: &Host, election: &Election, address: &IpA
 
 /// The VRRP election for `vips`, which tracks the local API server.
 ///
-/// A node whose API server is down becomes the last resort or, since that needs preemption, ineligible.
+/// With preemption, a node whose API server is down gets the lowest priority. Without, weight 0 makes it ineligible.
 fn vrrp(
     group: &Group,
     vips: &[IpAddr],
     local_server: Option<(SocketAddr, HealthCheck)>,
 ) -> Election {
-    let tracker = local_server.map(|(address, check)| Tracker {
-        name: "API server".to_owned(),
-        target: Tracked::Server(address, HealthCheck { held: false, ..check }),
-        weight: if group.preempt_delay.is_some() { -i16::from(group.priority) } else { 0 },
+    let tracker = local_server.map(|(address, check)| {
+        let can_preempt = group.preempt_delay.is_some();
+        Tracker {
+            name: "API server".to_owned(),
+            target: Tracked::Server(address, HealthCheck { held: false, ..check }),
+            weight: if can_preempt { -i16::from(group.priority) } else { 0 },
+        }
     });
 
     let group =

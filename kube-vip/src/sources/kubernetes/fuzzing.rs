@@ -49,7 +49,7 @@ pub fn cluster(bytes: &[u8]) {
     let mut cached = evaluate(&cluster, base.clone(), &mut cache);
 
     for object in bytes.split(|byte| *byte == b'\n') {
-        let changes = cluster.slices.changes();
+        let slice_counter = cluster.slices.changes();
         if !cluster.hear(object) {
             continue;
         }
@@ -58,7 +58,7 @@ pub fn cluster(bytes: &[u8]) {
             base = without_services(&nodes);
         }
 
-        if let Some(changed) = apply_endpoint_changes(&cluster, &mut cache, changes) {
+        if let Some(changed) = apply_endpoint_changes(&cluster, &mut cache, slice_counter) {
             let (_, cached_ports) = &mut cached;
             cached_ports.extend(changed);
         } else {

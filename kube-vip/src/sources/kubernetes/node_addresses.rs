@@ -62,28 +62,27 @@ impl Corrector {
     /// Replaces each node address that is really a Service's with the node's own. `services` is
     /// `None` until they are listed.
     fn correct(&mut self, nodes: &mut Nodes, services: Option<&Services>) {
-        let before = std::mem::take(&mut self.replaced);
+        let replaced_before = std::mem::take(&mut self.replaced);
         for (name, node) in nodes {
             for (index, reported) in node.addresses.clone().into_iter().enumerate() {
                 let key = (name.clone(), reported);
-                if let Some(own) = before.get(&key) {
+                if let Some(own) = replaced_before.get(&key) {
                     node.addresses[index] = *own;
                     self.replaced.insert(key, *own);
                     continue;
                 }
 
                 let Some(own) = self.other_address(name, node, reported) else { continue };
-                match services {
-                    Some(services) if !is_service_address(services, reported) => continue,
-                    Some(_) => {
-                        warn!(
-                            "the kubelet of {name} reports a Service's address, {reported}, as its \
-                             InternalIP; restart it with --node-ip {own}"
-                        );
-                        self.replaced.insert(key, own);
+                // Until the Services are known, the replacement is provisional.
+                if let Some(services) = services {
+                    if !is_service_address(services, reported) {
+                        continue;
                     }
-                    // Until the Services are known, the replacement is provisional.
-                    None => {}
+                    warn!(
+                        "the kubelet of {name} reports a Service's address, {reported}, as its \
+                         InternalIP; restart it with --node-ip {own}"
+                    );
+                    self.replaced.insert(key, own);
                 }
                 node.addresses[index] = own;
             }

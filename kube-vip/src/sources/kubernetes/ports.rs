@@ -172,10 +172,15 @@ pub(super) fn backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
         return serving;
     }
 
-    let mut lists: Vec<_> = slices.iter().filter_map(|slice| slice.unready(port)).collect();
-    lists.retain(|unready| {
-        serving.iter().all(|backend| backend.address.is_ipv4() != unready[0].address.is_ipv4())
-    });
+    let mut lists = Vec::new();
+    for unready in slices.iter().filter_map(|slice| slice.unready(port)) {
+        // A slice has only one address family.
+        let is_family_served =
+            serving.iter().any(|backend| backend.address.is_ipv4() == unready[0].address.is_ipv4());
+        if !is_family_served {
+            lists.push(unready);
+        }
+    }
     if lists.is_empty() {
         return serving;
     }

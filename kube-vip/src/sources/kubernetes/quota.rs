@@ -38,7 +38,10 @@ fn is_name(word: &str) -> bool {
 /// The warning for a `loadbalancerIPs` annotation that exceeds the quota.
 pub(super) fn excess(service: &Service) -> Option<ServiceCondition> {
     // Fast path: a short list is within both limits.
-    entries(service).nth(MAX_NAMES_PER_SERVICE)?;
+    let is_short = entries(service).nth(MAX_NAMES_PER_SERVICE).is_none();
+    if is_short {
+        return None;
+    }
 
     let requests = entries(service).count();
     let names = entries(service).filter(|word| is_name(word)).count();

@@ -272,18 +272,16 @@ mod tests {
 
     #[test]
     fn numbered_groups_inherit_from_the_first() {
-        let (bgp, node) = (
-            bgp(&[]),
-            node(&[
-                ("bgp-peers-0-node-asn", "1"),
-                ("bgp-peers-0-peer-asn", "2"),
-                ("bgp-peers-0-peer-ip", "10.0.1.1"),
-                ("bgp-peers-0-bgp-pass", "aHVzaA=="),
-                ("bgp-peers-0-peer-multi-hop", "true"),
-                ("bgp-peers-1-peer-ip", "fd00::1"),
-                ("bgp-peers-1-peer-asn", "3"),
-            ]),
-        );
+        let bgp = bgp(&[]);
+        let node = node(&[
+            ("bgp-peers-0-node-asn", "1"),
+            ("bgp-peers-0-peer-asn", "2"),
+            ("bgp-peers-0-peer-ip", "10.0.1.1"),
+            ("bgp-peers-0-bgp-pass", "aHVzaA=="),
+            ("bgp-peers-0-peer-multi-hop", "true"),
+            ("bgp-peers-1-peer-ip", "fd00::1"),
+            ("bgp-peers-1-peer-asn", "3"),
+        ]);
         let (found, _) = peerings(&bgp, &bgp.speaker, &[], Some(&node));
         let of = |it: &Peering| (it.router.remote_as, it.router.ttl, it.router.password.clone());
         let hush = Password::new(b"hush").unwrap();

@@ -54,7 +54,9 @@ mod tests {
     #[test]
     fn continuous_changes_get_a_limited_share() {
         let mut pace = Throttle::default();
-        let (mut worked, mut waited, mut idle) = (ms(0), ms(0), ms(0));
+        let mut worked = ms(0);
+        let mut waited = ms(0);
+        let mut idle = ms(0);
         for _ in 0..100 {
             idle = pace.pause(idle, ms(10), ms(10));
             (worked, waited) = (worked + ms(10), waited + idle);

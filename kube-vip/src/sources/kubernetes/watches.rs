@@ -172,7 +172,7 @@ impl ClusterWatches {
     ) -> Self {
         let reported_nodes =
             node_filter(manager).map(|filter| nodes::follow(server.clone(), filter));
-        let sources = manager
+        let pool_sources = manager
             .services
             .as_ref()
             .map(|rules| pools::sources(rules, server.installation()))
@@ -183,7 +183,7 @@ impl ClusterWatches {
         if let Some(rules) = &manager.services {
             let namespace = rules.namespace.as_deref();
             let receiver =
-                services::follow_with(server.clone(), namespace, sources.metallb.is_none());
+                services::follow_with(server.clone(), namespace, pool_sources.metallb.is_none());
             slices = Some(services::follow_slices(server.clone(), namespace, receiver.clone()));
             services = Some(receiver);
         }
@@ -219,8 +219,8 @@ impl ClusterWatches {
             slices,
             own_node,
             secret,
-            needs_policy: sources.config_map.is_some(),
-            pools: PolicyWatch::start(server.clone(), sources),
+            needs_policy: pool_sources.config_map.is_some(),
+            pools: PolicyWatch::start(server.clone(), pool_sources),
             scanned: Services::new(),
             seen: None,
             names: dns::follow(dns_mode(manager), to_resolve),

@@ -124,17 +124,19 @@ impl Input {
             config.xdp_mode = XdpMode::Tc;
         }
 
-        // API servers need not run on nodes, but publish only one IP family.
-        if let Some(first) = self.api_servers.first()
-            && let [balancer] = &mut config.load_balancers[..]
-        {
-            let published = self.api_servers.iter().map(backend);
-            let other_family = balancer
-                .backends
-                .iter()
-                .filter(|backend| backend.address.is_ipv4() != first.is_ipv4());
-            balancer.backends = published.chain(other_family.copied()).collect();
-        }
+        self.replace_api_servers(config);
+    }
+
+    /// Makes the published API servers the backends, since they need not run on nodes. They publish only one IP
+    /// family, so the backends of the other stay.
+    fn replace_api_servers(&self, config: &mut Config) {
+        let Some(first) = self.api_servers.first() else { return };
+        let [balancer] = &mut config.load_balancers[..] else { return };
+
+        let published = self.api_servers.iter().map(backend);
+        let other_family =
+            balancer.backends.iter().filter(|backend| backend.address.is_ipv4() != first.is_ipv4());
+        balancer.backends = published.chain(other_family.copied()).collect();
     }
 }
 
@@ -331,7 +333,10 @@ async fn resolve(tunnel: &mut Tunnel) -> Result<(), String> {
         .into_iter()
         .filter(|address| !address.is_unspecified() && !tunnel.vip.contains(address))
         .map(|address| SocketAddr::new(address, *port))
-        .min_by_key(|endpoint| (Some(*endpoint) != tunnel.endpoint, *endpoint));
+        .min_by_key(|endpoint| {
+            let is_new = Some(*endpoint) != tunnel.endpoint;
+            (is_new, *endpoint)
+        });
     let Some(best) = best else {
         let cause = format!("no address outside {}", tunnel.vip.trunc());
         return Err(resolve_error(tunnel, &cause));

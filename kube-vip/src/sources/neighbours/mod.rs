@@ -146,13 +146,13 @@ impl Tracker {
         mut self,
         mut events: Events,
         mut wanted: watch::Receiver<BTreeSet<IpAddr>>,
-        mut confirm: Interval,
+        mut confirm_timer: Interval,
     ) {
-        let mut resolve = delayed_interval(RESOLVE_INTERVAL);
-        let mut resync = delayed_interval(RESYNC_INTERVAL);
-        let mut poll_mtu = delayed_interval(PMTU_POLL_INTERVAL);
-        let mut confirmations = 0;
-        let mut polls = 0;
+        let mut resolve_timer = delayed_interval(RESOLVE_INTERVAL);
+        let mut resync_timer = delayed_interval(RESYNC_INTERVAL);
+        let mut mtu_timer = delayed_interval(PMTU_POLL_INTERVAL);
+        let mut confirm_round = 0;
+        let mut mtu_round = 0;
 
         loop {
             let pace = self.peers.pace.borrow().clone();
@@ -167,15 +167,17 @@ impl Tracker {
                     None => events = self.resubscribe().await,
                 },
                 () = sleep_until(self.refresh_at), if self.table.is_dirty() => self.refresh().await,
-                _ = resolve.tick(), if self.table.has_unresolved() => self.resolve().await,
-                _ = confirm.tick() => {
-                    confirmations += 1;
-                    self.confirm(&pace, confirmations).await;
+                _ = resolve_timer.tick(), if self.table.has_unresolved() => self.resolve().await,
+                _ = confirm_timer.tick() => {
+                    confirm_round += 1;
+                    self.confirm(&pace, confirm_round).await;
                 }
-                _ = resync.tick() => self.table.mark_all_dirty(),
-                _ = poll_mtu.tick() => {
-                    polls += 1;
-                    self.table.dirty_routed(|target| is_due(target, polls, pace.factor(&target.address)));
+                _ = resync_timer.tick() => self.table.mark_all_dirty(),
+                _ = mtu_timer.tick() => {
+                    mtu_round += 1;
+                    self.table.mark_routed_dirty(|target| {
+                        is_due(target, mtu_round, pace.factor(&target.address))
+                    });
                     // Marking entries as dirty changes no next hop, so there is nothing to publish.
                     continue;
                 }

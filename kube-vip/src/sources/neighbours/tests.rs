@@ -230,7 +230,8 @@ fn lost_events_are_repaired() {
             ip(&format!("addr add 198.51.100.{}/32 dev up0", n + 1));
         }
         ip("route add default via 192.0.2.2");
-        let (gateway, interface) = (address("192.0.2.2"), index());
+        let gateway = address("192.0.2.2");
+        let interface = index();
         let routed = Hop::Routed { gateway, interface, mac: Some(PEER_MAC), mtu: None };
         until(&mut hops, TIMEOUT, |hops| hops.values().eq([&routed])).await;
     });

@@ -16,24 +16,28 @@ type Links = BTreeMap<String, Link>;
 /// result.
 pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
     let distant = distant_backends(config, links);
-    let others = Vec::from_iter(links.iter().filter(|(name, link)| {
-        config.interfaces().all(|uplink| uplink != *name) && leaves_host(link, links)
-    }));
+    let mut candidates = Vec::new();
+    for (name, link) in links {
+        let is_uplink = config.interfaces().any(|uplink| uplink == name);
+        if !is_uplink && leaves_host(link, links) {
+            candidates.push((name, link));
+        }
+    }
 
-    let mut needs_ports = config.features.host.has_auto_nat_ports;
+    let mut needs_nat_ports = config.features.host.has_auto_nat_ports;
     for &(index, backend) in &distant {
-        if !others.is_empty()
-            && let Some(name) = link_to(backend, &others)
+        if !candidates.is_empty()
+            && let Some(name) = link_to(backend, &candidates)
         {
             if !config.uplinks.contains(name) {
                 config.uplinks.push(name.clone());
             }
             config.load_balancers[index].nat_source = NatSource::Node;
-            needs_ports = true;
+            needs_nat_ports = true;
         }
     }
 
-    if needs_ports && config.nat_ports.is_none() {
+    if needs_nat_ports && config.nat_ports.is_none() {
         config.nat_ports = Some(auto_range());
         Arc::make_mut(&mut config.features).host.has_auto_nat_ports = true;
     }

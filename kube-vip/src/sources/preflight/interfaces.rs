@@ -35,17 +35,12 @@ pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMa
 
 /// Resolves the interfaces of Service VIPs and adds them to the uplinks. Failures are recorded on the Service.
 pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, Link>) {
-    let macvlans = LinkGroups::of(&config.instance).macvlan;
+    let macvlan_group = LinkGroups::of(&config.instance).macvlan;
     config.vips.set_interfaces(|vip, wanted| {
         let found = match wanted {
             VipInterface::Named(name) => match config.network.vlans.get(name) {
                 Some(vlan) => by_vlan(name, vlan, links),
-                None if links.get(name).is_some_and(|link| link.group == macvlans) => {
-                    Err(not_on_this_node(format!(
-                        "{name} is the macvlan of a DHCP Service; name the interface below it"
-                    )))
-                }
-                None => by_name(vip, name, links),
+                None => by_name(vip, name, links, macvlan_group),
             },
             VipInterface::Auto => by_network(vip, links, None),
             VipInterface::OneOf(names) => by_network(vip, links, Some(names)),
@@ -62,10 +57,10 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
                 Some(VipInterface::Named(name))
             }
             Err(condition) => {
-                for service in
-                    config.services.values_mut().filter(|service| service.vips.contains(&vip))
-                {
-                    Arc::make_mut(service).troubles.push(condition.clone());
+                for service in config.services.values_mut() {
+                    if service.vips.contains(&vip) {
+                        Arc::make_mut(service).troubles.push(condition.clone());
+                    }
                 }
                 Some(VipInterface::Missing)
             }
@@ -116,11 +111,19 @@ fn by_vlan(
     }
 }
 
+/// Returns `name` if that link can carry `vip`. Links in `macvlan_group` belong to DHCP Services.
 fn by_name(
     vip: IpAddr,
     name: &str,
     links: &BTreeMap<String, Link>,
+    macvlan_group: u32,
 ) -> Result<String, ServiceCondition> {
+    if links.get(name).is_some_and(|link| link.group == macvlan_group) {
+        return Err(not_on_this_node(format!(
+            "{name} is the macvlan of a DHCP Service; name the interface below it"
+        )));
+    }
+
     let error = match links.get(name) {
         None => Some(missing_interface(name, links)),
         Some(link) => interface_error(name, link, links),
@@ -143,8 +146,8 @@ fn by_network(
         .flat_map(|(name, link)| link.addresses.iter().map(move |net| (name, net)))
         .filter(|(_, net)| is_network(net));
 
-    let around = networks.clone().filter(|(_, net)| net.contains(&vip));
-    if let Some((name, _)) = around.max_by_key(|(_, net)| net.prefix_len()) {
+    let containing = networks.clone().filter(|(_, net)| net.contains(&vip));
+    if let Some((name, _)) = containing.max_by_key(|(_, net)| net.prefix_len()) {
         return Ok(name.clone());
     }
 

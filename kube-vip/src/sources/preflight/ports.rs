@@ -32,7 +32,11 @@ fn choose_range(ephemeral: PortRange) -> PortRange {
 
 /// Fails if `natPorts` includes the port of a load balancer on the hosts' own addresses, or an
 /// ephemeral port that is not `reserved`.
-fn check(config: &Config, local: Option<PortRange>, reserved: &Ports) -> Result<(), ConfigError> {
+fn check(
+    config: &Config,
+    ephemeral: Option<PortRange>,
+    reserved: &Ports,
+) -> Result<(), ConfigError> {
     if config.features.host.has_auto_nat_ports {
         return Ok(());
     }
@@ -45,22 +49,23 @@ fn check(config: &Config, local: Option<PortRange>, reserved: &Ports) -> Result<
 
     let balanced = config.load_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
     let proxied = config.http_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
-    let mut own = balanced.chain(proxied).filter(|(on_vip, ..)| !on_vip);
-    if let Some((_, port, name)) = own.find(|(_, port, _)| wanted.contains(*port)) {
-        return Err(invalid_nat_ports(format!(
-            "{port} is a port of load balancer {name:?} on the hosts' own addresses; use a \
-             range that excludes it"
-        )));
+    for (is_on_vip, port, name) in balanced.chain(proxied) {
+        if !is_on_vip && wanted.contains(port) {
+            return Err(invalid_nat_ports(format!(
+                "{port} is a port of load balancer {name:?} on the hosts' own addresses; use a \
+                 range that excludes it"
+            )));
+        }
     }
 
-    let Some(local) = local else { return Ok(()) };
-    let mut overlap = wanted.first.max(local.first)..=wanted.last.min(local.last);
+    let Some(ephemeral) = ephemeral else { return Ok(()) };
+    let mut overlap = wanted.first.max(ephemeral.first)..=wanted.last.min(ephemeral.last);
     if let Some(port) = overlap.find(|port| !reserved.contains(*port)) {
         return Err(invalid_nat_ports(format!(
             "{}-{} overlaps the ephemeral port range ({}-{}, net.ipv4.ip_local_port_range) at \
              port {port}; use another range, or reserve this one: sysctl \
              net.ipv4.ip_local_reserved_ports={}-{}",
-            wanted.first, wanted.last, local.first, local.last, wanted.first, wanted.last
+            wanted.first, wanted.last, ephemeral.first, ephemeral.last, wanted.first, wanted.last
         )));
     }
     Ok(())

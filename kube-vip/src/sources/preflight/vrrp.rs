@@ -26,9 +26,13 @@ pub(super) fn errors(config: &Config, links: &BTreeMap<String, Link>) -> Vec<Str
             errors.push(format!("source {source} is not an address of this host"));
         }
 
-        let elsewhere =
-            group.vips.iter().filter(|vip| config.interface_of(vip) != Some(&config.interface));
-        errors.extend(elsewhere.filter_map(|vip| vip_error(*vip, config, links)));
+        for vip in &group.vips {
+            let is_on_first_uplink = config.interface_of(vip) == Some(&config.interface);
+            if !is_on_first_uplink {
+                errors.extend(vip_error(*vip, config, links));
+            }
+        }
+
         for command in group.commands() {
             if let Err(error) = root_owned::program(&command.program) {
                 errors.push(error);

@@ -38,7 +38,7 @@ impl EchoSocket {
             (Domain::IPV6, Protocol::ICMPV6)
         };
         let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
-        socket.attach_filter(&replies(is_ipv4))?;
+        socket.attach_filter(&reply_filter(is_ipv4))?;
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
         let token = RandomState::new().hash_one(()).to_ne_bytes();
         Ok(Self { socket: poll(socket)?, is_ipv4, token })
@@ -46,9 +46,9 @@ impl EchoSocket {
 
     /// A send error shows up as an unanswered probe.
     pub(super) fn send(&self, to: IpAddr) {
-        let [first, second, ..] = self.token;
+        let [id_high, id_low, ..] = self.token;
         let kind = if self.is_ipv4 { ECHO_REQUEST_V4 } else { ECHO_REQUEST_V6 };
-        let header = [kind, 0, 0, 0, first, second, 0, 0];
+        let header = [kind, 0, 0, 0, id_high, id_low, 0, 0];
         let mut request = [header, self.token, boot_time().to_be_bytes()].concat();
 
         // The kernel computes the ICMPv6 checksum (RFC 3542 §3.1).
@@ -76,12 +76,12 @@ impl EchoSocket {
             let Some(reply) = buffer.get(..length).and_then(<[u8]>::last_chunk::<LENGTH>) else {
                 continue;
             };
-            let ([_, token, sent], _) = reply.as_chunks::<8>() else { continue };
+            let ([_header, token, sent_at], _) = reply.as_chunks::<8>() else { continue };
 
             if *token == self.token
                 && let Some(from) = from.as_ref().and_then(ip_of)
             {
-                let round_trip = boot_time().saturating_sub(u64::from_be_bytes(*sent));
+                let round_trip = boot_time().saturating_sub(u64::from_be_bytes(*sent_at));
                 return Some((from, Duration::from_nanos(round_trip)));
             }
         }
@@ -89,17 +89,22 @@ impl EchoSocket {
 }
 
 /// Classic BPF that passes only echo replies. An IPv4 socket sees the IP header too (raw(7)).
-fn replies(is_ipv4: bool) -> [SockFilter; 5] {
-    const HEADER_LENGTH: u16 = 0xb1; // BPF_LDX | BPF_B | BPF_MSH
-    const ZERO: u16 = 0x01; // BPF_LDX | BPF_IMM
-    const BYTE: u16 = 0x50; // BPF_LD | BPF_B | BPF_IND
-    const IS: u16 = 0x15; // BPF_JMP | BPF_JEQ | BPF_K
+fn reply_filter(is_ipv4: bool) -> [SockFilter; 5] {
+    const LOAD_X_IP_HEADER_LENGTH: u16 = 0xb1; // BPF_LDX | BPF_B | BPF_MSH
+    const LOAD_X_CONSTANT: u16 = 0x01; // BPF_LDX | BPF_IMM
+    const LOAD_BYTE_AT_X: u16 = 0x50; // BPF_LD | BPF_B | BPF_IND
+    const JUMP_IF_EQUAL: u16 = 0x15; // BPF_JMP | BPF_JEQ | BPF_K
     const RETURN: u16 = 0x06; // BPF_RET | BPF_K
+    const ACCEPT: u32 = u32::MAX;
+    const DROP: u32 = 0;
+
+    let load_icmp_offset = if is_ipv4 { LOAD_X_IP_HEADER_LENGTH } else { LOAD_X_CONSTANT };
+    let echo_reply = if is_ipv4 { ECHO_REPLY_V4 } else { ECHO_REPLY_V6 };
     [
-        SockFilter::new(if is_ipv4 { HEADER_LENGTH } else { ZERO }, 0, 0, 0),
-        SockFilter::new(BYTE, 0, 0, 0),
-        SockFilter::new(IS, 0, 1, if is_ipv4 { ECHO_REPLY_V4 } else { ECHO_REPLY_V6 }),
-        SockFilter::new(RETURN, 0, 0, u32::MAX),
-        SockFilter::new(RETURN, 0, 0, 0),
+        SockFilter::new(load_icmp_offset, 0, 0, 0),
+        SockFilter::new(LOAD_BYTE_AT_X, 0, 0, 0),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, echo_reply),
+        SockFilter::new(RETURN, 0, 0, ACCEPT),
+        SockFilter::new(RETURN, 0, 0, DROP),
     ]
 }

@@ -71,9 +71,11 @@ impl Inbox {
         for socket in state.sockets.iter().filter_map(Weak::upgrade) {
             let mut buffer = ReadBuf::new(&mut bytes);
             while let Poll::Ready(result) = socket.poll_recv_from(context, &mut buffer) {
-                match result.map(|from| read(from.ip(), buffer.filled())) {
-                    Ok(Some(received)) => return Poll::Ready(received),
-                    Ok(None) => state.pass_on(buffer.filled().to_vec()),
+                match result {
+                    Ok(from) => match read(from.ip(), buffer.filled()) {
+                        Some(received) => return Poll::Ready(received),
+                        None => state.pass_on(buffer.filled().to_vec()),
+                    },
                     // An ICMP error shows up as an unanswered probe.
                     Err(error) => debug!(%error, "failed to receive on the peer probe socket"),
                 }

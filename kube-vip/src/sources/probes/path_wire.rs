@@ -28,17 +28,21 @@ pub(super) struct PathSocket {
 
 impl PathSocket {
     pub(super) fn send(&mut self, interface: u32, frame: &[u8]) {
-        match self.socket.take().map_or_else(PacketSocket::open, Ok) {
-            Ok(socket) => {
-                if let Err(error) = self.socket.insert(socket).send(interface, frame) {
-                    debug!(interface, %error, "failed to send a path probe");
+        if self.socket.is_none() {
+            match PacketSocket::open() {
+                Ok(socket) => self.socket = Some(socket),
+                Err(error) if !self.warned => {
+                    self.warned = true;
+                    warn!(%error, "failed to open a packet socket for path probes; it needs NET_RAW");
                 }
+                Err(_) => {}
             }
-            Err(error) if !self.warned => {
-                self.warned = true;
-                warn!(%error, "failed to open a packet socket for path probes; it needs NET_RAW");
-            }
-            Err(_) => {}
+        }
+
+        if let Some(socket) = &mut self.socket
+            && let Err(error) = socket.send(interface, frame)
+        {
+            debug!(interface, %error, "failed to send a path probe");
         }
     }
 }

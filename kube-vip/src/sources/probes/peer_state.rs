@@ -54,7 +54,7 @@ pub(super) struct PeerState {
     sent: Instant,
     /// The peer is not declared silent before this time.
     grace_until: Instant,
-    waiting: VecDeque<PendingProbe>,
+    outstanding: VecDeque<PendingProbe>,
     answer: Option<ProbeReply>,
     /// Consecutive unanswered full-size probes.
     full_size_losses: u32,
@@ -69,9 +69,9 @@ pub(super) struct PeerState {
     /// When the peer last sent a valid proof. After that, unproven notices only trigger a challenge.
     proved: Option<Instant>,
     /// The peer's latest challenge, to be echoed as proof; 0 if none.
-    wanted: u64,
+    peer_challenge: u64,
     nonces: RandomState,
-    count: u64,
+    random_counter: u64,
 }
 
 struct PendingProbe {
@@ -114,7 +114,7 @@ impl PeerState {
             expected_since: now,
             sent: now,
             grace_until: now + INITIAL_TIMEOUT,
-            waiting: VecDeque::new(),
+            outstanding: VecDeque::new(),
             answer: None,
             full_size_losses: 0,
             state: State::Pending,
@@ -123,9 +123,9 @@ impl PeerState {
             has_news: true,
             challenge: Challenge::none(now),
             proved: None,
-            wanted: 0,
+            peer_challenge: 0,
             nonces: RandomState::new(),
-            count: 0,
+            random_counter: 0,
         }
     }
 
@@ -197,7 +197,11 @@ impl PeerState {
             return Vec::new();
         }
         self.verifier.expire_inherited(now);
-        self.served.take_if(|(at, _)| now - *at >= NOTICE_LIFETIME * self.factor);
+        if let Some((reported_at, _)) = self.served
+            && now - reported_at >= NOTICE_LIFETIME * self.factor
+        {
+            self.served = None;
+        }
 
         let silence = now - self.expected_since;
         if self.has_timed_out(silence) && now >= self.grace_until {
@@ -241,18 +245,18 @@ impl PeerState {
             self.full_size_losses = 0;
         } else if self.state == State::Answered {
             // Full-size probes are only informative once the peer answers small ones.
-            let is_lost = self.waiting.iter().any(|probe| probe.is_full_size);
+            let is_lost = self.outstanding.iter().any(|probe| probe.is_full_size);
             self.full_size_losses =
                 if is_lost { self.full_size_losses.saturating_add(1) } else { 0 };
-            self.waiting.retain(|probe| !probe.is_full_size);
+            self.outstanding.retain(|probe| !probe.is_full_size);
             probes.push((self.next_random(), true));
         }
 
         for &(nonce, is_full_size) in &probes {
-            self.waiting.push_back(PendingProbe { nonce, is_full_size });
+            self.outstanding.push_back(PendingProbe { nonce, is_full_size });
         }
-        while self.waiting.len() > MAX_OUTSTANDING {
-            self.waiting.pop_front();
+        while self.outstanding.len() > MAX_OUTSTANDING {
+            self.outstanding.pop_front();
         }
         probes
     }
@@ -268,9 +272,9 @@ impl PeerState {
 
     /// Records a probe reply. Returns whether it was expected.
     pub(super) fn answered(&mut self, now: Instant, message: &Message) -> bool {
-        let position = self.waiting.iter().position(|probe| probe.nonce == message.nonce);
+        let position = self.outstanding.iter().position(|probe| probe.nonce == message.nonce);
         // Ignore unknown and expired nonces.
-        let Some(probe) = position.and_then(|index| self.waiting.remove(index)) else {
+        let Some(probe) = position.and_then(|index| self.outstanding.remove(index)) else {
             return false;
         };
         if probe.is_full_size {
@@ -338,19 +342,24 @@ impl PeerState {
 
     /// Handles `Serves`. If the peer's VIPs changed, ours are sent immediately. Returns true if the peer must be
     /// challenged first.
-    pub(super) fn serves(&mut self, now: Instant, served: Option<Served>, proof: u64) -> bool {
-        let is_new = self.served.map(|(_, known)| known) != served;
-        let is_proven = self.proves(now, proof);
+    pub(super) fn handle_serves(
+        &mut self,
+        now: Instant,
+        served: Option<Served>,
+        proof: u64,
+    ) -> bool {
+        let has_changed = self.served.map(|(_, known)| known) != served;
+        let is_proven = self.verify_proof(now, proof);
         // An unproven notice may be spoofed, so a change in it only earns a challenge.
         if !is_proven && self.can_prove(now) {
-            return is_new;
+            return has_changed;
         }
 
         if is_proven && self.state == State::Left {
             // The `Goodbye` was spoofed.
             self.due = now;
         }
-        if is_new {
+        if has_changed {
             self.probe_now(now);
         } else if self.state == State::Silent && self.factor > 1 {
             self.probe_now(self.sent + ROUND);
@@ -370,25 +379,25 @@ impl PeerState {
     }
 
     /// Records the peer's challenge.
-    pub(super) fn challenged(&mut self, nonce: u64) {
-        self.wanted = nonce;
+    pub(super) fn record_challenge(&mut self, nonce: u64) {
+        self.peer_challenge = nonce;
     }
 
     /// The proof to include in notices to the peer.
     pub(super) fn proof(&self) -> u64 {
-        self.wanted
+        self.peer_challenge
     }
 
     /// Whether a notice with this proof is authentic. If so, the time is recorded.
-    pub(super) fn proves(&mut self, now: Instant, proof: u64) -> bool {
+    pub(super) fn verify_proof(&mut self, now: Instant, proof: u64) -> bool {
         let Challenge { since, current, previous } = self.challenge;
-        let proves = proof != 0
+        let is_valid = proof != 0
             && (proof == current || proof == previous)
             && now - since < 2 * CHALLENGE_INTERVAL * self.factor;
-        if proves {
+        if is_valid {
             self.proved = Some(now);
         }
-        proves
+        is_valid
     }
 
     /// Whether the peer has recently sent a valid proof. Older versions never do.
@@ -421,7 +430,7 @@ impl PeerState {
     /// Handles `Goodbye`. Outstanding probes are discarded, because the peer's programs answer until they are
     /// detached. Returns true if the notice is unproven and the peer must be challenged.
     pub(super) fn handle_goodbye(&mut self, now: Instant, proof: u64) -> bool {
-        let is_proven = self.proves(now, proof);
+        let is_proven = self.verify_proof(now, proof);
         // Older versions never send a proof, so their notices are taken on trust.
         if is_proven || !self.can_prove(now) {
             if self.state != State::Left {
@@ -429,7 +438,7 @@ impl PeerState {
                 self.expected_since = now;
             }
             self.state = State::Left;
-            self.waiting.clear();
+            self.outstanding.clear();
             // Invalidate earlier proofs; the peer may also return as an older version.
             self.challenge = Challenge::none(now);
             self.proved = None;
@@ -497,8 +506,8 @@ impl PeerState {
 
     /// An unpredictable number, for nonces and jitter.
     fn next_random(&mut self) -> u64 {
-        self.count += 1;
-        self.nonces.hash_one(self.count)
+        self.random_counter += 1;
+        self.nonces.hash_one(self.random_counter)
     }
 }
 

@@ -223,11 +223,11 @@ fn a_peer_with_changed_vips_gets_an_immediate_update() {
         other => panic!("{other:?}"),
     };
     assert_eq!(known(&state), None);
-    state.serves(now, served([10, 0, 0, 1]), 0);
+    state.handle_serves(now, served([10, 0, 0, 1]), 0);
     assert_eq!((known(&state), state.due()), (served([10, 0, 0, 1]), now));
     // An unchanged notice triggers no response, which would loop forever.
     state.poll_probes(now, false);
-    state.serves(now, served([10, 0, 0, 1]), 0);
+    state.handle_serves(now, served([10, 0, 0, 1]), 0);
     assert!(state.due() > now);
     // The VIPs expire, since the peer may have been downgraded to a version without notices.
     while state.due() < now + Duration::from_secs(45) {
@@ -247,18 +247,21 @@ fn forged_messages_are_ignored_after_authentication() {
         other => panic!("{other:?}"),
     };
     let proof = state.challenge(now);
-    assert!(!state.serves(now, served([10, 0, 0, 1]), proof));
+    assert!(!state.handle_serves(now, served([10, 0, 0, 1]), proof));
     for wrong in [0, proof ^ 1] {
         assert!(state.handle_goodbye(now, wrong), "an unproven Goodbye is challenged");
-        assert!(state.serves(now, None, wrong), "an unproven change of VIPs is challenged");
-        assert!(!state.serves(now, served([10, 0, 0, 1]), wrong), "unchanged VIPs need no proof");
+        assert!(state.handle_serves(now, None, wrong), "an unproven change of VIPs is challenged");
+        assert!(
+            !state.handle_serves(now, served([10, 0, 0, 1]), wrong),
+            "unchanged VIPs need no proof"
+        );
         assert_eq!(known(&state), served([10, 0, 0, 1]));
     }
     // Proofs expire.
     for _ in 0..12 {
         now = state.due();
         let challenge = state.challenge(now);
-        state.serves(now, served([10, 0, 0, 1]), challenge);
+        state.handle_serves(now, served([10, 0, 0, 1]), challenge);
         let nonce = state.poll_probes(now, false)[0].0;
         state.answered(now, &answer_to(nonce));
     }
@@ -268,7 +271,7 @@ fn forged_messages_are_ignored_after_authentication() {
     assert!(!state.handle_goodbye(now, proof));
     assert_eq!(state.probe(), Probe::Left);
     // A replayed notice does not revive the peer.
-    state.serves(now, None, proof);
+    state.handle_serves(now, None, proof);
     assert_eq!(state.due(), now + GOODBYE_DELAY);
 }
 
@@ -282,7 +285,7 @@ fn an_unauthenticated_peer_is_probed_despite_forged_messages() {
     assert_eq!(state.due(), now + GOODBYE_DELAY, "not put off");
     // A proven notice overrides the spoofed `Goodbye`.
     let challenge = state.challenge(again);
-    state.serves(again, None, challenge);
+    state.handle_serves(again, None, challenge);
     assert_eq!(state.due(), again);
     let nonce = state.poll_probes(again, false)[0].0;
     state.answered(again, &answer_to(nonce));

@@ -37,14 +37,20 @@ const MAX_SWITCHES: usize = 4;
 /// MySQL gives an unknown user a random plugin, and remembers it (`decoy_user` in `sql_authentication.cc`). It logs a
 /// warning for each use of `sha256_password`, so a name that gets this plugin is given up.
 #[derive(Default)]
-pub(in super::super) struct UnknownUser(u8);
+pub(in super::super) struct UnknownUser {
+    abandoned_names: u8,
+}
 
 impl UnknownUser {
     fn name(&self) -> String {
-        match self.0 {
+        match self.abandoned_names {
             0 => String::new(),
             number => format!("kube-vip-{number}"),
         }
+    }
+
+    fn abandon_name(&mut self) {
+        self.abandoned_names = self.abandoned_names.wrapping_add(1);
     }
 }
 
@@ -75,7 +81,7 @@ pub(in super::super) async fn check(
     // The login comes before any verdict, because the server counts broken handshakes.
     let login = session.log_in(capabilities, user.unwrap_or(&unknown_user.name())).await;
     if session.has_deprecated_plugin {
-        unknown_user.0 = unknown_user.0.wrapping_add(1);
+        unknown_user.abandon_name();
     }
 
     if let Some(tls) = tls

@@ -99,8 +99,9 @@ async fn judge(
     test: &HttpTest,
 ) -> io::Result<u16> {
     let status = response.status().as_u16();
-    let mut healthy = test.statuses.iter().chain([&probe.status]);
-    if !healthy.any(|(first, last)| (*first..=*last).contains(&status)) {
+    let mut healthy_ranges = test.statuses.iter().chain([&probe.status]);
+    let is_healthy = healthy_ranges.any(|(first, last)| (*first..=*last).contains(&status));
+    if !is_healthy {
         return Err(io::Error::other(format!("status {status}")));
     }
 

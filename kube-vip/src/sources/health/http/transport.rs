@@ -33,8 +33,8 @@ impl AsyncRead for Transport<'_> {
             return Poll::Pending;
         }
 
-        // They end with a reset, and many TLS servers without `close_notify`. hyper still notices a body that is
-        // shorter than announced.
+        // After a successful read, an error counts as the end of the stream: such scripts end with a reset, and many
+        // TLS servers without `close_notify`. hyper still notices a body that is shorter than announced.
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         self.has_received |= result.is_ok();
         Poll::Ready(if self.has_received { Ok(()) } else { result })

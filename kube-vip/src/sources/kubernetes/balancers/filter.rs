@@ -131,8 +131,11 @@ impl Filter {
 
         let is_served = was_served(&self.output, name, service);
         let Some((balancer, presence)) = self.rival_for(service) else {
+            if is_served || !is_unchecked {
+                return None;
+            }
             let text = "checking whether another load balancer takes it";
-            return (is_unchecked && !is_served).then(|| (Code::AddressPending, text.to_owned()));
+            return Some((Code::AddressPending, text.to_owned()));
         };
 
         // These agents were only standbys for what Go holds under a common Lease.
@@ -160,16 +163,18 @@ impl Filter {
     /// The load balancer that serves the Service, or will.
     fn rival_for(&self, service: &Service) -> Option<(&Balancer, &Presence)> {
         let class = class_of(service);
-        let mut takers = self.rivals.iter().filter(|(_, rival)| rival.classes.contains(class));
+        let mut rivals_for_class =
+            self.rivals.iter().filter(|(_, rival)| rival.classes.contains(class));
 
-        let Some(writer) = Balancer::of_status(service) else { return takers.next() };
+        let Some(writer) = Balancer::of_status(service) else { return rivals_for_class.next() };
         if writer == self.identity.balancer() {
             // A kube-vip that has served it since had no reason to change the status.
-            return takers.find(|(balancer, _)| balancer.is_kube_vip());
+            return rivals_for_class.find(|(balancer, _)| balancer.is_kube_vip());
         }
-        self.rivals
-            .get_key_value(&writer)
-            .or_else(|| takers.find(|(balancer, _)| **balancer != Balancer::CloudProvider))
+        if let Some(rival) = self.rivals.get_key_value(&writer) {
+            return Some(rival);
+        }
+        rivals_for_class.find(|(balancer, _)| **balancer != Balancer::CloudProvider)
     }
 
     /// The code and message for a Service that is left to `rival`.

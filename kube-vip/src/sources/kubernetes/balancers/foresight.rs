@@ -80,15 +80,16 @@ fn add_rivals(tracker: &Tracker, filter: &mut Filter, sighted: &mut Presences) {
 /// Reads the decision off a filter that has judged all Services.
 fn summarize(identity: &Identity, filter: Filter, balancers: Presences) -> Foresight {
     let held = filter.input.iter().filter(|(_, service)| filter.holds(service));
+    let own_class = &identity.rules.class.name;
+    let needs_class = filter.rivals.values().any(|rival| rival.classes.contains(NO_CLASS));
+    let is_class_taken = filter.rivals.values().any(|rival| rival.classes.contains(own_class));
+
     Foresight {
         held: held.map(|(name, _)| name.clone()).collect(),
         has_metallb: balancers.contains_key(&Balancer::Metallb),
         balancers: balancers.into_values().collect(),
-        needs_class: filter.rivals.values().any(|rival| rival.classes.contains(NO_CLASS)),
-        is_class_taken: filter
-            .rivals
-            .values()
-            .any(|rival| rival.classes.contains(&identity.rules.class.name)),
+        needs_class,
+        is_class_taken,
         services: filter.output,
     }
 }

@@ -109,7 +109,7 @@ impl Surveyor {
 
         let registry = leases.get(&self.identity.store(REGISTRY));
         let claims = registry.map(|lease| ownership::claims(&lease.annotations));
-        survey.leases = self.add_states(leases);
+        survey.leases = self.track_renewals(leases);
         self.add_claims(&mut survey, &claims.unwrap_or_default(), cluster).await;
 
         let candidates = Scene::new(&self.identity, cluster, &survey).addresses_to_probe();
@@ -221,7 +221,7 @@ impl Surveyor {
 
     /// Judges whether each Lease is alive, by comparing its `renewTime` with that of earlier
     /// surveys.
-    fn add_states(
+    fn track_renewals(
         &mut self,
         leases: BTreeMap<LeaseName, Lease>,
     ) -> BTreeMap<LeaseName, (Lease, State)> {

@@ -104,8 +104,8 @@ impl Agent {
         known: (&Services, &Slices),
         since: &Delta<'_>,
     ) -> bool {
-        let (terms, dirty_addresses) =
-            (cluster.terms(&self.claims), self.claims.take_dirty_addresses());
+        let terms = cluster.terms(&self.claims);
+        let dirty_addresses = self.claims.take_dirty_addresses();
         if dirty_addresses.is_empty()
             && since.services == *known.0
             && let Some(ports) = self.catalog.apply_endpoint_changes(known.1, &since.slices)
@@ -206,10 +206,13 @@ proptest! {
         frontends in prop_oneof![1 => 3..30_u32, 3 => Just(100_000)],
         events in vec(event(), 1..120),
     ) {
-        let (cluster, answers) = (Cluster::new(elect_each, frontends), watch::Sender::default());
+        let cluster = Cluster::new(elect_each, frontends);
+        let answers = watch::Sender::default();
         let [mut whole, mut revising] = [(); 2].map(|()| Agent::new(&cluster, &answers));
-        let (mut all, mut slices) = (Services::new(), Slices::default());
-        let (mut seen, mut changes) = (all.clone(), 0);
+        let mut all = Services::new();
+        let mut slices = Slices::default();
+        let mut seen = all.clone();
+        let mut changes = 0;
         for event in events {
             match event {
                 Event::Service(number, service) => drop(all.set(&name(number), service)),
@@ -273,6 +276,7 @@ fn a_refused_service_costs_no_more_than_a_served_one() {
         assert_eq!(agent.current.1.len(), (2 * COUNT - refused) as usize);
         now() - before
     };
-    let (served, half) = (time(0), time(COUNT));
+    let served = time(0);
+    let half = time(COUNT);
     assert!(half < 2 * served, "{half:?} with half of them refused, {served:?} with none");
 }

@@ -144,11 +144,11 @@ async fn poll_owners(
     nodes: Option<&watch::Receiver<Option<Nodes>>>,
     part: &Part<OwnerList>,
 ) {
-    let mut due = None;
+    let mut next_lookup = None;
     loop {
         tokio::select! {
             Ok(()) = named.changed() => {}
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+            () = sleep_until(next_lookup.unwrap_or_else(Instant::now)), if next_lookup.is_some() => {}
             else => std::future::pending().await,
         }
 
@@ -156,9 +156,9 @@ async fn poll_owners(
         let mut owners = lease_owners(part.get());
         owners.retain(|lease, _| leases.contains(lease));
 
-        let are_all_known = leases.iter().all(|lease| owners.contains_key(lease));
-        if !are_all_known || due.is_none_or(|due| due <= Instant::now()) {
-            due = refresh_owners(server, leases, &mut owners, nodes).await;
+        let has_new_lease = leases.iter().any(|lease| !owners.contains_key(lease));
+        if has_new_lease || next_lookup.is_none_or(|due| due <= Instant::now()) {
+            next_lookup = refresh_owners(server, leases, &mut owners, nodes).await;
         }
 
         part.set(owners.into_iter().map(|(lease, owner)| (lease_key(lease), owner)).collect());
@@ -187,7 +187,8 @@ async fn refresh_owners(
     let mut pause = None;
     for lease in leases {
         // A Lease that kube-vip may use is not checked again.
-        if owners.get(&lease) == Some(&None) {
+        let is_known_usable = owners.get(&lease) == Some(&None);
+        if is_known_usable {
             continue;
         }
 

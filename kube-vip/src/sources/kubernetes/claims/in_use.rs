@@ -186,7 +186,8 @@ mod tests {
         let words = usual.iter().map(|(key, it)| ((*key).into(), (*it).into())).collect();
         let rules = resolve(&Vec::new(), &words, None).manager().unwrap().services.unwrap();
         let other = kube_vip_kubernetes::services::Name { namespace: "a".into(), name: "b".into() };
-        let (services, links) = ([(other, self::service(&[], &["10.0.0.50"]))].into(), links());
+        let services = [(other, self::service(&[], &["10.0.0.50"]))].into();
+        let links = links();
         let mut taken = ConflictCheck::new(&rules, &services, results, (&links, "eth0"));
         let mut vips: Vec<IpAddr> = vips.iter().map(|it| it.parse().unwrap()).collect();
         let found = match taken.check(service, &mut vips) {

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use anyhow::bail;
 use kube_vip_kubernetes::services::Name;
 
 use crate::config::unfit_as_vip;
@@ -20,18 +21,21 @@ pub(crate) fn name(text: &str) -> Result<Name, String> {
 }
 
 /// Returns the VIP and its Service, if it has one.
-pub(super) fn parse(key: &str, value: &str) -> Result<(IpAddr, Option<Name>), String> {
+pub(super) fn parse(key: &str, value: &str) -> anyhow::Result<(IpAddr, Option<Name>)> {
     let vip = match key.parse() {
         Ok(vip) if is_unicast(vip) => vip,
-        _ => return Err("expected a unicast IP address as the key".to_owned()),
+        _ => bail!("expected a unicast IP address as the key"),
     };
 
     let (service, method) = value.split_once(':').unwrap_or((value, ""));
     match method.trim().to_uppercase().as_str() {
         "" if value.trim().is_empty() => Ok((vip, None)),
-        "" | "NAT" | "DR" => Ok((vip, Some(name(service.trim())?))),
-        "PROXY" => Err(format!(":PROXY is not supported: {PROXY_REMEDY}")),
-        _ => Err(format!("invalid method {}: expected NAT or DR", quote(method))),
+        "" | "NAT" | "DR" => {
+            let service = name(service.trim()).map_err(anyhow::Error::msg)?;
+            Ok((vip, Some(service)))
+        }
+        "PROXY" => bail!(":PROXY is not supported: {PROXY_REMEDY}"),
+        _ => bail!("invalid method {}: expected NAT or DR", quote(method)),
     }
 }
 
@@ -48,9 +52,9 @@ mod tests {
         let service =
             |value| parse("10.0.0.1", value).map(|(_, name)| name.map(|it| it.to_string()));
         for value in ["a/b", "a/b:NAT", " a/b:dr\r\n", "a/b:"] {
-            assert_eq!(service(value), Ok(Some("a/b".to_owned())), "{value:?}");
+            assert_eq!(service(value).unwrap(), Some("a/b".to_owned()), "{value:?}");
         }
-        assert_eq!(service(" "), Ok(None));
+        assert_eq!(service(" ").unwrap(), None);
         ["b", "a/", "a/b/c", "a/b:80", "a/b:PROXY", ":NAT"]
             .iter()
             .for_each(|it| assert!(service(it).is_err(), "{it}"));

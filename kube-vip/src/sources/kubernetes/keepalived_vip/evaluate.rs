@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::bail;
 use kube_vip_common::lease::LEASES;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::keepalived_vip::{Entries, NodeAddress, Ports, Subsets};
@@ -179,22 +180,22 @@ fn add_entry(
     objects: &Objects<'_>,
     key: &str,
     value: &str,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let (vip, service) = entries::parse(key, value)?;
     if objects.is_node_address(vip) {
-        return Err("it is a node's address; choose an unused one".to_owned());
+        bail!("it is a node's address; choose an unused one");
     }
 
     if let Some(name) = service {
         if !objects.ports.contains_key(&name) {
-            return Err(format!("Service {} was not found", quote(&name.to_string())));
+            bail!("Service {} was not found", quote(&name.to_string()));
         }
         service_vips.entry(name).or_default().push(vip);
         return Ok(());
     }
 
     if config.vips.len() == LEASES {
-        return Err(format!("more than {LEASES} addresses"));
+        bail!("more than {LEASES} addresses");
     }
     config.vips.insert(vip, Vip { named: true, ..Vip::default() });
     Ok(())

@@ -438,17 +438,16 @@ pub(super) fn place(network: &mut Network, config: &mut Config, leases: &[Option
             vip.macvlan.clone_from(&client.macvlan);
             vip.interface = client.interface.clone().map(VipInterface::Named);
 
-            if let Owner::Lease { name, tied } = &mut vip.owner {
-                // A shared Lease is chosen again, by MAC address. The first VIP decides for the
-                // others.
-                let candidate = if leases.contains(name) {
-                    shared_lease(leases, &client.identity)
-                } else {
-                    name.clone()
-                };
-                name.clone_from(lease_by_mac.entry(client.identity.mac).or_insert(candidate));
-                tied.retain(|lease| Some(lease) != name.as_ref());
-            }
+            let Owner::Lease { name: vip_lease, tied } = &mut vip.owner else { return };
+            // A shared Lease is chosen again, by MAC address.
+            let is_shared = leases.contains(vip_lease);
+            let candidate =
+                if is_shared { shared_lease(leases, &client.identity) } else { vip_lease.clone() };
+
+            // The first VIP of a MAC address decides for the others.
+            let mac_lease = lease_by_mac.entry(client.identity.mac).or_insert(candidate);
+            vip_lease.clone_from(mac_lease);
+            tied.retain(|lease| Some(lease) != vip_lease.as_ref());
         });
     }
 

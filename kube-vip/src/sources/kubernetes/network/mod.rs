@@ -95,7 +95,8 @@ fn admit_vlans(by_age: &[(&Name, &Arc<Service>)], context: Context<'_>) -> BTree
         let is_allowed = allowed.as_ref().is_none_or(|allowed| allowed.contains(&link));
         let links = by_namespace.entry(&name.namespace).or_default();
         if is_allowed && links.insert(link.clone()) {
-            ranked.push((links.len(), link));
+            let rank_in_namespace = links.len();
+            ranked.push((rank_in_namespace, link));
         }
     }
 

@@ -23,7 +23,9 @@ fn run(
     let words = [("vip_arp", "true"), ("svc_enable", "true")].iter().chain(settings);
     let words = words.map(|(name, it)| ((*name).into(), (*it).into())).collect();
     let manager = settings::resolve(&Vec::new(), &words, None).manager().unwrap();
-    let (rules, dhcp, bindings) = (&manager.services.unwrap(), manager.dhcp, Some(bindings));
+    let rules = &manager.services.unwrap();
+    let dhcp = manager.dhcp;
+    let bindings = Some(bindings);
     let context =
         Context { rules, dhcp, nodes: &Nodes::new(), interface: "eth0", leases: &[], bindings };
     let all = services.iter().cloned().collect();
@@ -156,7 +158,8 @@ fn a_tenant_gets_sixteen_leases() {
 
 #[test]
 fn an_address_is_inherited_only_from_its_own_status_and_without_a_record() {
-    let (annotations, none) = ([DHCP, ("requestedIP", "10.0.0.7")], DhcpBindings::new());
+    let annotations = [DHCP, ("requestedIP", "10.0.0.7")];
+    let none = DhcpBindings::new();
     let migrated = || service("a/web", &annotations, &["10.0.0.7"]);
     let resolved = run(&[], &[migrated()], &none);
     assert_eq!(resolved.leased(), [[10, 0, 0, 7].into()].into());

@@ -83,11 +83,11 @@ impl Node {
 
         let mut catalog = self.catalog();
         let dirty_addresses = self.claims.take_dirty_addresses();
-        // If only endpoints have changed, replacing the backends may be enough.
-        if dirty_addresses.is_empty()
+        let have_only_endpoints_changed = dirty_addresses.is_empty()
             && scope == Scope::Reported
             && !snapshot.has_changed_nodes
-            && delta.services == *services
+            && delta.services == *services;
+        if have_only_endpoints_changed
             && let Some(ports) = catalog.apply_endpoint_changes(slices, &delta.slices)
         {
             return Some(Change::Ports(ports));

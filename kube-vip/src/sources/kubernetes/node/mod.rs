@@ -304,7 +304,7 @@ impl Node {
         changes: mpsc::Sender<Result<Change, ConfigError>>,
     ) {
         let mut throttle = Throttle::default();
-        let mut ended = Instant::now();
+        let mut last_ended = Instant::now();
         let mut triggers = Triggers {
             claims: self.claims.subscribe(),
             tunnels,
@@ -346,8 +346,9 @@ impl Node {
 
             // Changes that arrive during the pause are batched.
             let cpu = cpu_time::of_process().saturating_sub(cpu_before);
-            let pause = throttle.pause(started - ended, started.elapsed(), cpu);
-            ended = Instant::now();
+            let idle = started - last_ended;
+            let pause = throttle.pause(idle, started.elapsed(), cpu);
+            last_ended = Instant::now();
             sleep(pause).await;
         }
     }

@@ -38,25 +38,30 @@ pub(super) fn choose(
         return;
     }
 
-    let mut present: Vec<&String> =
+    let mut existing: Vec<&String> =
         allowed.iter().map(|name| primary_name(name, links).unwrap_or(name)).collect();
-    present.retain(|name| links.contains_key(*name));
+    existing.retain(|name| links.contains_key(*name));
 
-    let candidates = links.iter().filter(|(name, _)| allows_any || present.contains(name));
+    let candidates = links.iter().filter(|(name, _)| allows_any || existing.contains(name));
     let in_subnet = longest_match(candidates, address, uplink);
-    let first = present.first().or(allowed.first()).copied();
-    let chosen = in_subnet.or(first).unwrap_or(uplink);
+    let first_allowed = existing.first().or(allowed.first()).copied();
+    let chosen = in_subnet.or(first_allowed).unwrap_or(uplink);
 
-    if in_subnet.is_none() && allows_any && exposure.rule.routes.is_none() {
+    let is_guess = in_subnet.is_none() && allows_any;
+    if is_guess && exposure.rule.routes.is_none() {
         exposure.warnings.push(guessed(address, chosen));
     }
     exposure.interface =
         if chosen == uplink { None } else { Some(VipInterface::Named(chosen.clone())) };
+    exposure.reach.interfaces = other_interfaces(existing, chosen, links);
+}
 
-    present.sort_unstable();
-    present.dedup();
-    present.retain(|name| *name != chosen && carries_traffic(&links[*name]));
-    exposure.reach.interfaces = present.into_iter().cloned().collect();
+/// The `existing` interfaces besides `chosen` that carry traffic, sorted and without duplicates.
+fn other_interfaces(mut existing: Vec<&String>, chosen: &str, links: &Links) -> Vec<String> {
+    existing.sort_unstable();
+    existing.dedup();
+    existing.retain(|name| *name != chosen && carries_traffic(&links[*name]));
+    existing.into_iter().cloned().collect()
 }
 
 /// The interface with the smallest subnet that contains `address`. The uplink wins a tie.

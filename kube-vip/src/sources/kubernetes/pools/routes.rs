@@ -158,10 +158,10 @@ pub(super) fn add(
     let node = &config.local_peer.id;
     exposure.warnings.extend(oversized_aggregate(policy, request));
 
-    let mut local = advertisements.to_vec();
-    local.retain(|advertisement| selects(policy, &advertisement.nodes, node));
-    let is_unfit = is_metallb && (pools.lacks_network || is_excluded(policy, node));
-    if local.is_empty() || is_unfit || !selects(policy, nodes, node) {
+    let mut local_advertisements = advertisements.to_vec();
+    local_advertisements.retain(|advertisement| selects(policy, &advertisement.nodes, node));
+    let is_excluded_by_metallb = is_metallb && (pools.lacks_network || is_excluded(policy, node));
+    if local_advertisements.is_empty() || is_excluded_by_metallb || !selects(policy, nodes, node) {
         // An empty list means that this node announces no route.
         exposure.rule.routes = Some(Vec::new());
         return;
@@ -171,12 +171,13 @@ pub(super) fn add(
     }
 
     let peerings = config.routing.as_ref().map_or(&[][..], |routing| &routing.peerings);
-    let mut routes = Vec::new();
+    let mut host_routes = Vec::new();
     for Peering { router, .. } in peerings {
-        for (prefix, attributes) in prefixes_for_router(policy, node, router, &local, address) {
+        let prefixes = prefixes_for_router(policy, node, router, &local_advertisements, address);
+        for (prefix, attributes) in prefixes {
             let route = Route { router: (router.address.clone(), router.port), attributes };
             if prefix == address.into() {
-                routes.push(route);
+                host_routes.push(route);
             } else {
                 exposure.reach.aggregates.push((prefix, route));
             }
@@ -185,9 +186,9 @@ pub(super) fn add(
 
     // `None` stands for the usual case: a plain host route to every router.
     let is_usual = exposure.announce == Announce::Routers
-        && routes.len() == peerings.len().max(1)
-        && routes.iter().all(|route| route.attributes == Attributes::default());
-    exposure.rule.routes = if is_usual { None } else { Some(routes) };
+        && host_routes.len() == peerings.len().max(1)
+        && host_routes.iter().all(|route| route.attributes == Attributes::default());
+    exposure.rule.routes = if is_usual { None } else { Some(host_routes) };
 }
 
 /// What `node` announces to one router for an address.
@@ -220,20 +221,23 @@ fn prefixes<'a>(
     advertisements: impl Iterator<Item = &'a Advertisement>,
     address: IpAddr,
 ) -> BTreeMap<IpNet, Attributes> {
-    let mut all = BTreeMap::new();
+    let mut by_prefix: BTreeMap<IpNet, Attributes> = BTreeMap::new();
+    let mut oversized: Option<Attributes> = None;
     for advertisement in advertisements {
         let communities = advertisement.communities.0.clone();
         let own = Attributes { communities, local_pref: advertisement.local_pref, med: None };
-        let merged: &mut Attributes = all.entry(policy.prefix(advertisement, address)).or_default();
+        let merged = match policy.prefix(advertisement, address) {
+            Some(prefix) => by_prefix.entry(prefix).or_default(),
+            None => oversized.get_or_insert_default(),
+        };
         *merged = merged.over(&own);
     }
 
-    // The key `None` has collected the oversized aggregates.
-    if let Some(attributes) = all.remove(&None) {
-        let confined = Attributes { communities: vec![NO_EXPORT], ..Attributes::default() };
-        all.entry(Some(address.into())).or_insert(attributes.over(&confined));
+    if let Some(attributes) = oversized {
+        let no_export = Attributes { communities: vec![NO_EXPORT], ..Attributes::default() };
+        by_prefix.entry(address.into()).or_insert(attributes.over(&no_export));
     }
-    all.into_iter().filter_map(|(prefix, attributes)| Some((prefix?, attributes))).collect()
+    by_prefix
 }
 
 fn oversized_aggregate(policy: &Policy, request: &Request<'_>) -> Option<ServiceCondition> {

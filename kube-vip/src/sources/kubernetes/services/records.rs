@@ -80,13 +80,13 @@ impl Builder<'_, '_> {
 
     /// Creates or updates the VIP record of each address.
     pub(super) fn upsert(&mut self, name: &Name, service: &Service, exposures: Exposures) {
-        let own = own_lease(self.rules, name, service);
-        let guards = self.guards(service);
+        let service_lease = own_lease(self.rules, name, service);
+        let needs_guard = self.guards(service);
 
         for (address, mut exposure) in exposures {
-            if own.is_some() {
+            if service_lease.is_some() {
                 exposure.is_elected = true;
-                exposure.lease.clone_from(&own);
+                exposure.lease.clone_from(&service_lease);
             }
             let mut vip = match self.vips.get(&address) {
                 Some(known) => Vip::clone(known),
@@ -94,13 +94,15 @@ impl Builder<'_, '_> {
             };
 
             // A shared address keeps its first Lease, to which this Service's own is tied.
-            if let Owner::Lease { name, tied } = &mut vip.owner
-                && *name != own
+            if let Owner::Lease { name: first_lease, tied } = &mut vip.owner
+                && *first_lease != service_lease
                 && vip.of_service
             {
-                tied.extend(own.clone());
+                tied.extend(service_lease.clone());
             }
-            vip.guarded |= guards && !self.config.vips.contains(&address);
+            if needs_guard && !self.config.vips.contains(&address) {
+                vip.guarded = true;
+            }
             vip.flushed |= service.annotations.is_on("flush-conntrack");
 
             let record = self.intern(vip);

@@ -106,7 +106,8 @@ fn shown(ports: &ServicePorts) -> BTreeSet<String> {
 
 #[test]
 fn unchanged_services_are_reused() {
-    let (manager, mut memory) = (manager(&[]), Cache::default());
+    let manager = manager(&[]);
+    let mut memory = Cache::default();
     let of = |it: &str, service| (name(it), Arc::new(service));
     let mut services: Objects =
         [of("a", web("10.0.0.7")), of("b", web("10.0.0.8")), of("c", web("10.0.0.9"))].into();
@@ -139,7 +140,8 @@ fn unchanged_services_are_reused() {
 
 #[test]
 fn incremental_pod_updates_equal_a_full_evaluation() {
-    let (manager, mut memory) = (manager(&[]), Cache::default());
+    let manager = manager(&[]);
+    let mut memory = Cache::default();
     let both = [("", "TCP", 80), ("other", "TCP", 81)];
     let mut limited = web("10.0.0.6");
     limited.source_ranges = vec!["192.0.2.0/24".to_owned()];
@@ -343,7 +345,8 @@ fn dns_lookups_per_namespace_are_limited() {
 
 /// Evaluates (namespace, Service, Pod count) entries. Returns each name with `+` if served, and its error reasons.
 fn shared(services: &[(&str, Service, usize)]) -> Vec<(String, Vec<&'static str>)> {
-    let (mut all, mut slices) = (Objects::new(), Slices::default());
+    let mut all = Objects::new();
+    let mut slices = Slices::default();
     for (number, (namespace, service, pods)) in services.iter().enumerate() {
         let name = Name { namespace: (*namespace).into(), name: format!("{number:02}").into() };
         let backend = |pod| Backend {

@@ -215,7 +215,7 @@ impl Table {
     }
 
     /// Marks routed addresses dirty, because path MTU changes raise no event.
-    pub(super) fn dirty_routed(&mut self, is_due: impl Fn(Target) -> bool) {
+    pub(super) fn mark_routed_dirty(&mut self, is_due: impl Fn(Target) -> bool) {
         for (target, entry) in &mut self.0 {
             entry.dirty |= matches!(entry.path, Some(Route::Via { .. })) && is_due(*target);
         }

@@ -21,7 +21,7 @@ impl Scheduler {
         self.port = targets.port;
         self.forget_former_peers(targets);
 
-        let has_other_vips = self.payload.served != targets.served;
+        let have_vips_changed = self.payload.served != targets.served;
         self.payload.served = targets.served;
 
         let now = Instant::now();
@@ -40,12 +40,12 @@ impl Scheduler {
 
             peer.target = target;
             peer.state.set_factor(soon, self.pace.factor(address));
-            let has_other_path = peer.state.verifier.set_target(soon, targets.paths.get(address));
-            if has_other_vips {
+            let has_path_changed = peer.state.verifier.set_target(soon, targets.paths.get(address));
+            if have_vips_changed {
                 peer.state.probe_now(soon);
             }
 
-            if is_new || has_other_path || has_other_vips {
+            if is_new || has_path_changed || have_vips_changed {
                 started += 1;
             }
         }

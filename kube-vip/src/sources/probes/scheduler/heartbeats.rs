@@ -32,11 +32,20 @@ impl Scheduler {
         let mut starting = Vec::new();
         for host in &hosts {
             let rate = self.rate(host, urgent.contains(host), urgent.len());
-            let slot = &mut self.table.get_or_insert(*host).heartbeat;
-            if slot.as_ref().is_none_or(|heartbeat| rate.is_much_faster(heartbeat.rate)) {
+            let peer = self.table.get_or_insert(*host);
+            let is_starting = match &mut peer.heartbeat {
+                Some(heartbeat) => {
+                    let old_rate = std::mem::replace(&mut heartbeat.rate, rate);
+                    rate.is_much_faster(old_rate)
+                }
+                None => {
+                    peer.heartbeat = Some(Heartbeat::new(now + IDLE, rate));
+                    true
+                }
+            };
+            if is_starting {
                 starting.push((rate.interval, *host));
             }
-            slot.get_or_insert_with(|| Heartbeat::new(now + IDLE, rate)).rate = rate;
         }
         self.send_soon(starting, now);
 
@@ -74,15 +83,17 @@ impl Scheduler {
     /// just left, and can stand for it.
     pub(super) fn send_heartbeat(&mut self, address: IpAddr, expects_answer: bool, now: Instant) {
         let Some(peer) = self.table.get_mut(address) else { return };
-        let Some(heartbeat) = peer.heartbeat.as_mut().filter(|heartbeat| heartbeat.due <= now)
-        else {
+        let Some(heartbeat) = &mut peer.heartbeat else { return };
+        if now < heartbeat.due {
             return;
-        };
-        let was_late = heartbeat.liveness() == Liveness::Late;
-        let is_replaced = expects_answer && heartbeat.is_answered();
+        }
 
-        let probes = heartbeat.poll(now, self.inputs.messages.borrow().get(&address).copied());
-        if is_replaced {
+        let was_late = heartbeat.liveness() == Liveness::Late;
+        let is_covered_by_probe = expects_answer && heartbeat.is_answered();
+
+        let last_message = self.inputs.messages.borrow().get(&address).copied();
+        let probes = heartbeat.poll(now, last_message);
+        if is_covered_by_probe {
             return;
         }
 
@@ -103,7 +114,8 @@ impl Scheduler {
             return;
         }
         // The more hosts are down, the less often each of them is asked.
-        heartbeat.back_off(now + TIME_PER_HOST * self.results.down.borrow().len() as u32);
+        let hosts_down = self.results.down.borrow().len() as u32;
+        heartbeat.back_off(now + TIME_PER_HOST * hosts_down);
         if was_late && self.pace.is_owner(&address) {
             self.check_all_hosts(now);
         }

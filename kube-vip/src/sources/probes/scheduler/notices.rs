@@ -21,9 +21,10 @@ impl Scheduler {
     pub(super) fn handle_notice(&mut self, from: IpAddr, message: &Message, payload: Payload) {
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(from) else { return };
         let now = Instant::now();
-        // A notice reuses the fields of a probe: `digest` is the proof, `nonce` the sender's
-        // challenge or 0, and `age` holds flags.
-        let proof = message.digest;
+        // A notice reuses the fields of a probe. A challenge of 0 means none.
+        let Message { digest: proof, nonce: peer_challenge, age: peer_flags, .. } = *message;
+        let is_challenged = peer_challenge != 0;
+
         if let Some(farewell) = &mut self.farewell {
             farewell.handle_notice(from, message, now);
         }
@@ -37,14 +38,14 @@ impl Scheduler {
             }
             Kind::Goodbye => state.handle_goodbye(now, proof),
             Kind::Serves => {
-                if state.proves(now, proof) {
-                    state.verifier.reported(now, decode_report(message.age));
+                if state.verify_proof(now, proof) {
+                    state.verifier.reported(now, decode_report(peer_flags));
                     self.inputs.digests.set_peer(from, payload.endpoints);
                     if let Some(tcp) = &mut state.tcp {
-                        tcp.is_peer_blocked = message.age & NEEDS_SYMMETRIC_TCP != 0;
+                        tcp.is_peer_blocked = peer_flags & NEEDS_SYMMETRIC_TCP != 0;
                     }
                 }
-                state.serves(now, payload.served, proof)
+                state.handle_serves(now, payload.served, proof)
             }
         };
 
@@ -54,13 +55,14 @@ impl Scheduler {
             if self.farewell.is_none() && !self.inputs.departed.borrow().contains(&from) {
                 flags |= STILL_FORWARDS;
             }
-        } else if message.nonce != 0 {
-            state.challenged(message.nonce);
+        } else if is_challenged {
+            state.record_challenge(peer_challenge);
         }
 
-        if must_challenge || message.nonce != 0 {
+        if must_challenge || is_challenged {
             let challenge = if must_challenge { state.challenge(now) } else { 0 };
-            let reply = notice(self.farewell.is_some(), challenge, message.nonce, flags);
+            let is_leaving = self.farewell.is_some();
+            let reply = notice(is_leaving, challenge, peer_challenge, flags);
             self.sockets.send_notice((from, target.port).into(), &reply, self.payload);
         }
     }

@@ -74,8 +74,8 @@ pub(super) struct TcpTest {
     attempt: Option<Attempt>,
     /// Only networks that have lost an ACK get to see the unusual SYN-ACK.
     needs_syn_ack: bool,
-    began: Option<Instant>,
-    is_first: bool,
+    first_poll: Option<Instant>,
+    awaits_first_result: bool,
     unanswered: u32,
     /// What the peer's own test towards this host has found.
     pub(super) is_peer_blocked: bool,
@@ -88,8 +88,8 @@ impl TcpTest {
             path: Hysteresis::default(),
             attempt: None,
             needs_syn_ack: false,
-            began: None,
-            is_first: true,
+            first_poll: None,
+            awaits_first_result: true,
             unanswered: 0,
             is_peer_blocked: false,
         }
@@ -99,7 +99,7 @@ impl TcpTest {
     pub(super) fn inherit_blockage(&mut self) {
         self.path = Hysteresis::blocked();
         self.needs_syn_ack = true;
-        self.is_first = false;
+        self.awaits_first_result = false;
     }
 
     pub(super) fn is_blocked(&self) -> bool {
@@ -108,7 +108,7 @@ impl TcpTest {
 
     /// Whether the first result is worth waiting for.
     pub(super) fn is_awaited(&self) -> bool {
-        self.is_first
+        self.awaits_first_result
     }
 
     pub(super) fn start_at(&mut self, start: Instant) {
@@ -122,11 +122,13 @@ impl TcpTest {
         if now < self.due {
             return Vec::new();
         }
-        let began = *self.began.get_or_insert(now);
-        if now - began >= MAX_DELAY {
-            self.is_first = false;
+
+        let first_poll = *self.first_poll.get_or_insert(now);
+        if now - first_poll >= MAX_DELAY {
+            self.awaits_first_result = false;
         }
-        self.due = now + if self.is_first { FIRST_TIMEOUT } else { ROUND };
+        let timeout = if self.awaits_first_result { FIRST_TIMEOUT } else { ROUND };
+        self.due = now + timeout;
 
         // An attempt has three stages: the SYN, the ACK with its control, and the reset.
         let Some(mut attempt) = self.attempt.take() else { return self.begin() };
@@ -135,9 +137,10 @@ impl TcpTest {
             return self.attempt.insert(attempt).segments(&[Step::Ack, Step::Control]);
         }
 
-        self.due = now + self.evaluate(now, &attempt) * factor;
+        let interval = self.record_outcome(now, &attempt);
+        self.due = now + interval * factor;
         if !self.path.is_suspect() {
-            self.is_first = false;
+            self.awaits_first_result = false;
         }
         attempt.segments(&[Step::Reset])
     }
@@ -154,11 +157,13 @@ impl TcpTest {
     }
 
     /// Records the outcome of an attempt, and returns the time until the next.
-    fn evaluate(&mut self, now: Instant, attempt: &Attempt) -> Duration {
+    fn record_outcome(&mut self, now: Instant, attempt: &Attempt) -> Duration {
         if attempt.answered.contains(&Step::Ack) {
             self.path.passed(now);
             // A blocked path must keep passing for a while.
-            self.needs_syn_ack &= self.is_blocked();
+            if !self.is_blocked() {
+                self.needs_syn_ack = false;
+            }
         } else if attempt.answered.contains(&Step::Control) {
             self.path.lost(now, MAX_LOSSES);
             self.needs_syn_ack = true;

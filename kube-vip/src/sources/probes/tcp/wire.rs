@@ -24,11 +24,12 @@ pub(in crate::sources::probes) fn frame(
     to: SocketAddr,
     digest: u64,
 ) -> Vec<u8> {
+    // The field `age` holds the UDP port for the answer, or the request for a SYN-ACK.
     let age = if segment.step == Step::SynForSynAck { SEND_SYN_ACK } else { from.port().into() };
     let question = Message { digest, age, ..message(Kind::Question, segment.nonce()) };
 
-    let offset = (segment.connection >> 32) % SOURCE_PORTS.len() as u64;
-    let source = SocketAddr::new(from.ip(), SOURCE_PORTS.start + offset as u16);
+    let port_offset = (segment.connection >> 32) % SOURCE_PORTS.len() as u64;
+    let source = SocketAddr::new(from.ip(), SOURCE_PORTS.start + port_offset as u16);
 
     let tcp = frames::tcp_with_data(source, to, header(segment), &question.words().concat());
     let packet = frames::ip(from.ip(), to.ip(), TCP, DEFAULT_TTL, &tcp);

@@ -68,23 +68,30 @@ impl RoundResults {
     /// A path needs an answer to all its probes, except that one Service's address stands for all.
     fn of(round: &[PathProbe]) -> Self {
         let mut results = Self::default();
-        let mut services = None;
+        let mut any_service_answered = None;
         for &PathProbe { shape, answered, .. } in round {
             match shape {
                 Shape::Control => results.control = answered,
-                Shape::Direct => *results.direct.get_or_insert(true) &= answered,
-                Shape::OtherLink => *results.other_links.get_or_insert(true) &= answered,
-                Shape::Tunnel => *results.tunnel.get_or_insert(true) &= answered,
-                Shape::Reply(_) => *results.replies.get_or_insert(true) &= answered,
-                Shape::ServiceReply(_) => *services.get_or_insert(false) |= answered,
+                Shape::Direct => require_answer(&mut results.direct, answered),
+                Shape::OtherLink => require_answer(&mut results.other_links, answered),
+                Shape::Tunnel => require_answer(&mut results.tunnel, answered),
+                Shape::Reply(_) => require_answer(&mut results.replies, answered),
+                Shape::ServiceReply(_) => {
+                    any_service_answered = Some(answered || any_service_answered == Some(true));
+                }
             }
         }
 
-        if let Some(answered) = services {
-            *results.replies.get_or_insert(true) &= answered;
+        if let Some(answered) = any_service_answered {
+            require_answer(&mut results.replies, answered);
         }
         results
     }
+}
+
+/// Adds a probe to its path's result, which passes only if all its probes were answered.
+fn require_answer(has_passed: &mut Option<bool>, answered: bool) {
+    *has_passed = Some(answered && has_passed.unwrap_or(true));
 }
 
 pub(super) struct Verifier {
@@ -196,7 +203,8 @@ impl Verifier {
 
         let round = std::mem::take(&mut self.round);
         self.overdue.extend(round.iter().filter(|probe| !probe.answered));
-        self.overdue.drain(..self.overdue.len().saturating_sub(MAX_OVERDUE));
+        let excess = self.overdue.len().saturating_sub(MAX_OVERDUE);
+        self.overdue.drain(..excess);
 
         if !round.is_empty() {
             let is_urgent = self.evaluate(now, &round);
@@ -265,18 +273,20 @@ impl Verifier {
 
         let was_blocked = self.direct.state() == PathState::Blocked;
         let mut is_urgent = !results.control;
-        for (path, result, first_limit, later_limit) in [
+        for (path, has_passed, initial_loss_limit, loss_limit) in [
             (&mut self.direct, results.direct, FIRST_LOSSES, MAX_LOSSES),
             (&mut self.other_links, results.other_links, NEW_LINK_LOSSES, MAX_LOSSES),
             (&mut self.tunnel, results.tunnel, TUNNEL_LOSSES, TUNNEL_LOSSES),
             (&mut self.replies, results.replies, FIRST_LOSSES, MAX_LOSSES),
         ] {
-            match result {
+            match has_passed {
                 None => *path = Hysteresis::default(),
                 Some(_) if !results.control => path.inconclusive(),
                 Some(true) => path.passed(now),
-                Some(false) if path.state() == PathState::Unknown => path.lost(now, first_limit),
-                Some(false) => path.lost(now, later_limit),
+                Some(false) if path.state() == PathState::Unknown => {
+                    path.lost(now, initial_loss_limit);
+                }
+                Some(false) => path.lost(now, loss_limit),
             }
             is_urgent |= path.is_suspect();
         }

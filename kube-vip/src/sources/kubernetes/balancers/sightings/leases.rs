@@ -34,13 +34,16 @@ impl Scene<'_> {
     ) -> Option<(Balancer, BTreeSet<String>)> {
         if name.name == CLOUD_PROVIDER_LEASE {
             let is_agent = lease.manager == "kube-vip" || lease.manager == NAMELESS;
-            return (!is_agent).then(|| (Balancer::CloudProvider, [NO_CLASS.to_owned()].into()));
+            if is_agent {
+                return None;
+            }
+            return Some((Balancer::CloudProvider, BTreeSet::from([NO_CLASS.to_owned()])));
         }
         if name.name.starts_with("cilium-l2announce-") {
             return Some((Balancer::Cilium, BTreeSet::new()));
         }
         if self.is_of_go(name, lease) {
-            return Some((Balancer::KubeVip, self.classes_under(name, lease)));
+            return Some((Balancer::KubeVip, self.classes_of_holder(name, lease)));
         }
         if *name == self.identity.lease {
             return None;
@@ -50,18 +53,21 @@ impl Scene<'_> {
         if let Some(service) = self.service_with_lease(name) {
             let is_own = self.registered_lease(service).is_some();
             let writer = self.identity.foreign_writer(service).filter(Balancer::is_kube_vip)?;
-            return (!is_own && !lease.snapshot.is_legacy).then(|| (writer, BTreeSet::new()));
+            if is_own || lease.snapshot.is_legacy {
+                return None;
+            }
+            return Some((writer, BTreeSet::new()));
         }
 
         // Any other Lease counts only if it is named after an installation.
         let balancer = installation_with_lease(&name.name)?;
-        if balancer == self.identity.balancer() && self.is_near(name) {
+        if balancer == self.identity.balancer() && self.is_among_own_leases(name) {
             return None;
         }
 
         // Of two installations, the older one takes the Services without a class.
         let is_older = self.created().is_none_or(|own| lease.created.as_ref() < Some(own));
-        let classes = if is_older { self.classes_under(name, lease) } else { BTreeSet::new() };
+        let classes = if is_older { self.classes_of_holder(name, lease) } else { BTreeSet::new() };
         Some((balancer, classes))
     }
 
@@ -86,14 +92,14 @@ impl Scene<'_> {
         self.survey.leases.get(name).is_some_and(|(lease, _)| self.is_of_go(name, lease))
     }
 
-    /// Whether a Lease is among those of these agents.
-    fn is_near(&self, name: &LeaseName) -> bool {
+    /// Whether this is the agents' main Lease, or any in their namespace.
+    fn is_among_own_leases(&self, name: &LeaseName) -> bool {
         name.namespace == self.identity.namespace || *name == self.identity.lease
     }
 
     /// The classes that the holder of a kube-vip Lease takes.
-    fn classes_under(&self, name: &LeaseName, lease: &Lease) -> BTreeSet<String> {
-        let is_trusted = self.is_near(name) || name.namespace == "kube-system";
+    fn classes_of_holder(&self, name: &LeaseName, lease: &Lease) -> BTreeSet<String> {
+        let is_trusted = self.is_among_own_leases(name) || name.namespace == "kube-system";
         if !is_trusted && !self.trusts_tenants() {
             return BTreeSet::new();
         }
@@ -131,8 +137,10 @@ impl Scene<'_> {
         self.cluster.services.get(&name).map(|service| &**service)
     }
 
-    /// Whether a Lease in any namespace, or a Service's field manager, shows who takes *other* Services. Tenants can
-    /// forge both, so that holds only while this installation is new.
+    /// Whether this installation is new: none of its Leases in use has existed for [`SETTLING_TIME`].
+    ///
+    /// Only then may a Lease in any namespace, or a Service's field manager, show who takes *other* Services, because
+    /// tenants can forge both.
     pub(super) fn trusts_tenants(&self) -> bool {
         let allocator = self.identity.installation.allocator_lease();
         let registry = self.identity.store(REGISTRY);
@@ -143,8 +151,9 @@ impl Scene<'_> {
             } else {
                 name.name == allocator
             };
-            let is_in_use = (is_own && lease.snapshot.age < SETTLING_TIME)
-                || (*name == registry && !self.survey.held.is_empty());
+            let is_own_and_renewed = is_own && lease.snapshot.age < SETTLING_TIME;
+            let is_registry_with_claims = *name == registry && !self.survey.held.is_empty();
+            let is_in_use = is_own_and_renewed || is_registry_with_claims;
             if is_in_use && lease.has_existed_for(SETTLING_TIME) {
                 return false;
             }

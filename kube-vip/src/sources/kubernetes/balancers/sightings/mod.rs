@@ -133,11 +133,13 @@ impl<'a> Scene<'a> {
             return false;
         }
 
+        if !self.has_go_written_our_lease() {
+            return false;
+        }
+
         let mut services = self.cluster.services.values();
-        self.has_go_written_our_lease()
-            && services.any(|service| {
-                service.class.is_none() && service.annotations.get("vipHost").is_some()
-            })
+        services
+            .any(|service| service.class.is_none() && service.annotations.get("vipHost").is_some())
     }
 
     fn competes(&self, presence: &Presence) -> bool {

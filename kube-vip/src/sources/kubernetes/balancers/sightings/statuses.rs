@@ -52,10 +52,12 @@ impl Scene<'_> {
         }
 
         let addresses = self.foreign_addresses(services);
-        let answers = addresses
-            .iter()
-            .filter_map(|address| Some((*self.survey.answers.get(address)?, address)));
-        let strongest_answer = answers.max();
+        let mut strongest_answer = None;
+        for address in &addresses {
+            if let Some(&state) = self.survey.answers.get(address) {
+                strongest_answer = strongest_answer.max(Some((state, address)));
+            }
+        }
         if let Some((State::Running, address)) = strongest_answer {
             return Some((State::Running, format!("it answers for {address}")));
         }

@@ -140,7 +140,10 @@ impl<'a> Admission<'a> {
     pub(super) fn forbidden(&self, namespace: &str, address: IpAddr) -> Option<String> {
         let annotation = match self.namespaces.get(namespace) {
             Some(Allowed(text)) if !text.trim().is_empty() => text,
-            _ => return outside_error(namespace, address, self.allowed?, "svc_allowed_networks"),
+            _ => {
+                let default_networks = self.allowed?;
+                return outside_error(namespace, address, default_networks, "svc_allowed_networks");
+            }
         };
 
         let mut allowed = Vec::new();

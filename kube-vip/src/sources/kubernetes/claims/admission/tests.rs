@@ -29,7 +29,8 @@ fn links() -> Links {
 
 /// Why an address is refused to a namespace.
 fn refusal(namespace: &str, address: &str, allowed: Option<&[IpNet]>) -> String {
-    let (nodes, links) = (nodes(), links());
+    let nodes = nodes();
+    let links = links();
     let published = [("n1", vec!["fd00::11", "10.0.0.88"]), ("n2", vec!["10.1.0.12"])];
     let published =
         published.map(|(node, all)| (node.to_owned(), all.into_iter().map(ip).collect())).into();

@@ -273,23 +273,27 @@ pub(super) fn update_reservations(
 
     for Change { key: name, old, new } in served.changes(current) {
         let waiting = new.filter(|service| lacks_endpoints(service));
-        // The previous version matters only if that same Service is waiting now.
-        let old = old.filter(|old| waiting.is_some_and(|new| new.uid == old.uid));
-        let is_still_waiting = old.is_some_and(|service| lacks_endpoints(service));
-        if is_still_waiting {
+        let Some(waiting) = waiting else {
+            if let Some(obsolete) = reservations.remove(name) {
+                addresses.extend(obsolete.vips);
+            }
+            continue;
+        };
+
+        let previous = old.filter(|old| old.uid == waiting.uid);
+        let was_waiting = previous.is_some_and(|service| lacks_endpoints(service));
+        if was_waiting {
             continue;
         }
 
         if let Some(obsolete) = reservations.remove(name) {
             addresses.extend(obsolete.vips);
         }
-
-        let Some(waiting) = waiting else { continue };
         let reservation = Reservation {
             uid: Arc::clone(&waiting.uid),
             since,
-            vips: old.map(|service| service.vips.clone()).unwrap_or_default(),
-            ports: old.map(|service| service.ports.clone()).unwrap_or_default(),
+            vips: previous.map(|service| service.vips.clone()).unwrap_or_default(),
+            ports: previous.map(|service| service.ports.clone()).unwrap_or_default(),
         };
         addresses.extend(&reservation.vips);
         reservations.insert(name.clone(), reservation);
