@@ -252,7 +252,7 @@ mod tests {
         for (name, notices) in [("lo", 0), ("missing0", 1)] {
             let flags = vec![("interface".to_owned(), name.to_owned())];
             let settings = settings::resolve(&flags, &Vec::new(), None);
-            assert_eq!(missing_interfaces(&settings).count(), notices);
+            assert_eq!(missing_interfaces(&settings).len(), notices);
         }
     }
 }
