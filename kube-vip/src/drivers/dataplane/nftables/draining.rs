@@ -177,7 +177,7 @@ mod tests {
         for number in 0..100 {
             draining.track_drains(&plan_with_server(number, None));
         }
-        assert!(draining.since.is_empty());
+        assert!(draining.draining_since.is_empty());
     }
 
     #[test]
@@ -191,8 +191,8 @@ mod tests {
         // The deletion may have failed.
         assert_eq!(draining.track_drains(&plan), [removed].into());
 
-        draining.since.insert(removed, None);
+        draining.draining_since.insert(removed, None);
         assert!(draining.track_drains(&plan).is_empty());
-        assert!(draining.since.is_empty());
+        assert!(draining.draining_since.is_empty());
     }
 }
