@@ -84,10 +84,8 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
         let are_other_links_blocked = [true, false]
             .into_iter()
             .any(|v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked);
-        let Some((peer, addresses)) = config.link_addresses.get_key_value(&peer.id) else {
-            continue;
-        };
-        let Some(node) = nodes.get(peer) else { continue };
+        let Some(addresses) = config.link_addresses.get(&peer.id) else { continue };
+        let Some(node) = nodes.get(&peer.id) else { continue };
 
         for (name, interface) in &interfaces {
             // The default path already uses this link.
@@ -96,15 +94,19 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
             }
 
             let mut hops = addresses.iter().filter_map(|address| link(view, *address));
-            let (hop4, hop6) = match hops.find(|hop| hop.interface == interface.index) {
+            let link_hop = hops.find(|hop| hop.interface == interface.index);
+            let is_peer_on_link = link_hop.is_some() || has_subnet_of(interface, addresses);
+            if !is_peer_on_link {
+                continue;
+            }
+
+            let (hop4, hop6) = match link_hop {
                 Some(hop) if !are_other_links_blocked => (Some(hop.clone()), Some(hop)),
-                // The peer is not on this link.
-                None if !has_subnet_of(interface, addresses) => continue,
-                // Open connections are found through this entry, so it outlasts a failure of the link.
+                // The link has failed. Open connections are found through this entry, so it takes the default path.
                 _ => (node.hop4.clone(), node.hop6.clone()),
             };
-            let path = AlternatePath { peer: peer.clone(), hop4, hop6 };
-            alternate_paths.insert(AlternatePath::over(name, peer), path);
+            let path = AlternatePath { peer: peer.id.clone(), hop4, hop6 };
+            alternate_paths.insert(AlternatePath::over(name, &peer.id), path);
         }
     }
     alternate_paths

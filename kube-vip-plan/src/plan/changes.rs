@@ -226,11 +226,11 @@ impl AddressDiff {
             new = &new[..new.len() - 1];
         }
 
-        // Match the lists in order. What remains of the new one has been added.
-        let mut unmatched = new.iter().copied().peekable();
-        let removed = old.iter().copied().filter(|net| unmatched.next_if_eq(net).is_none());
-        let removed = collect_bounded(removed)?;
-        let added = collect_bounded(unmatched)?;
+        // Each old address either consumes the next new one, or has been removed. The rest have been added.
+        let mut rest_of_new = new.iter().copied().peekable();
+        let unmatched_old = old.iter().copied().filter(|net| rest_of_new.next_if_eq(net).is_none());
+        let removed = collect_bounded(unmatched_old)?;
+        let added = collect_bounded(rest_of_new)?;
 
         Some(Self { removed, added })
     }

@@ -129,7 +129,7 @@ pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> boo
         return false;
     }
     if let Some(obstacles) = stranded::Obstacles::of(view)
-        && changed.iter().any(|(port, new)| obstacles.strand(&desired.dataplane, port, new))
+        && changed.iter().any(|(port, new)| obstacles.is_stranded(&desired.dataplane, port, new))
     {
         return false;
     }

@@ -45,9 +45,10 @@ pub fn move_costs(
     let vips = &view.config.vips;
     let mut costs = BTreeMap::new();
 
-    let is_balanced = !by_nftables(view) && !view.config.load_balancers.is_empty();
+    let is_control_plane_balanced = !by_nftables(view) && !view.config.load_balancers.is_empty();
     for vip in vips.records() {
-        if !is_balanced && !vip.of_service && vip.owner != Owner::Everyone {
+        let is_elected_control_plane = !vip.of_service && vip.owner != Owner::Everyone;
+        if is_elected_control_plane && !is_control_plane_balanced {
             costs.insert(vip.lease(), MoveCost::ControlPlane);
         }
     }

@@ -95,8 +95,8 @@ mod tests {
 
     fn peers(paths: &[(HopKind, u32)]) -> BTreeMap<String, Node> {
         let node = |(through, mtu): &(HopKind, u32)| {
-            let (mac, through) = (Mac([2, 0, 0, 0, 0, 1]), *through);
-            let hop = NextHop { mac, interface: 1, through, mtu: *mtu, full: *mtu };
+            let mac = Mac([2, 0, 0, 0, 0, 1]);
+            let hop = NextHop { mac, interface: 1, through: *through, mtu: *mtu, full: *mtu };
             Node {
                 local: false,
                 hop4: Some(hop.clone()),

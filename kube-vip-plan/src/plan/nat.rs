@@ -54,10 +54,7 @@ pub(super) fn forwarding_path(
         ));
     }
 
-    if is_from_node(balancer)
-        && primary_address(&view.config.local_peer, address.is_ipv4()).is_none()
-        && hop(view, address).is_ok_and(|hop| source(view, &hop, address).is_none())
-    {
+    if is_from_node(balancer) && lacks_source_address(view, address) {
         return ForwardingPath::None(format!("localPeer has no address to reach {address} from"));
     }
 
@@ -69,6 +66,14 @@ pub(super) fn forwarding_path(
         Ok(hop) => ForwardingPath::Nat(name(&hop)),
         Err(reason) => ForwardingPath::None(reason),
     }
+}
+
+/// Whether this host has no address from which NAT could reach a backend, although its next hop is resolved.
+fn lacks_source_address(view: &View, backend: IpAddr) -> bool {
+    if primary_address(&view.config.local_peer, backend.is_ipv4()).is_some() {
+        return false;
+    }
+    hop(view, backend).is_ok_and(|hop| source(view, &hop, backend).is_none())
 }
 
 /// This host's source addresses for NAT, by next hop; see [`DataPlane::hop_sources`](super::DataPlane::hop_sources).
@@ -105,7 +110,7 @@ fn source_on(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
         return None;
     }
 
-    let next = match view.hops.get(&backend) {
+    let next_hop = match view.hops.get(&backend) {
         Some(Hop::Routed { gateway, .. }) => *gateway,
         _ => backend,
     };
@@ -116,7 +121,11 @@ fn source_on(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
 
     // Prefer the next hop's subnet, and then the primary address: `false` sorts first.
     let primary = primary_address(&config.local_peer, backend.is_ipv4());
-    let best = candidates.min_by_key(|net| (!net.contains(&next), Some(net.addr()) != primary))?;
+    let best = candidates.min_by_key(|net| {
+        let is_other_subnet = !net.contains(&next_hop);
+        let is_secondary = Some(net.addr()) != primary;
+        (is_other_subnet, is_secondary)
+    })?;
     if Some(best.addr()) == primary {
         return None;
     }

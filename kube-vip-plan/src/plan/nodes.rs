@@ -72,12 +72,13 @@ fn local_addresses(view: &View) -> Vec<IpAddr> {
 
     for subnet in view.uplinks().flat_map(|link| &link.addresses) {
         let address = subnet.addr();
-        let is_new_host_address = !addresses.contains(&address) && !config.vips.contains(&address);
-        // The address is of use only in a configured IP family, and in a subnet that a peer is in too.
-        if is_new_host_address
-            && primary_address(&config.local_peer, address.is_ipv4()).is_some()
-            && config.link_addresses.values().flatten().any(|peer| subnet.contains(peer))
-        {
+        if addresses.contains(&address) || config.vips.contains(&address) {
+            continue;
+        }
+
+        let is_configured_family = primary_address(&config.local_peer, address.is_ipv4()).is_some();
+        let mut peer_addresses = config.link_addresses.values().flatten();
+        if is_configured_family && peer_addresses.any(|peer| subnet.contains(peer)) {
             addresses.push(address);
         }
     }
@@ -141,9 +142,9 @@ fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
     }
 
     let route_mtu = route_mtu.map_or(u32::MAX, |mtu| mtu.max(MIN_MTU));
-    let full = route_mtu.min(mtu(view, interface));
-    let mtu = tunnel_mtu(view, end, full);
-    Some(NextHop { mac, interface, through: HopKind::Tunnel, mtu, full })
+    let full_mtu = route_mtu.min(mtu(view, interface));
+    let mtu = tunnel_mtu(view, end, full_mtu);
+    Some(NextHop { mac, interface, through: HopKind::Tunnel, mtu, full: full_mtu })
 }
 
 /// A tunnel over the link, where the network drops frames with a client's source address.

@@ -27,7 +27,13 @@ impl OpenFlows {
     /// Finds the hosts and ports whose open flows need special treatment when `dataplane` replaces `previous`.
     pub fn plan(view: &View, previous: &DataPlane, dataplane: &DataPlane) -> Self {
         let last_owned = view.config.features.data.get().cloned().unwrap_or_default();
-        let mut flows = Self { last_owned, ..Self::default() };
+        let mut flows = Self {
+            last_owned,
+            lost: lost_hosts(view, dataplane),
+            dropped_by_proxy: dropped_by_proxy(view, previous, dataplane),
+            ..Self::default()
+        };
+
         for peer in view.config.probed_peers() {
             if is_unattended(view, peer) {
                 flows.unattended.extend(paths_to(dataplane, &peer.id));
@@ -35,30 +41,46 @@ impl OpenFlows {
                 flows.ahead.insert(peer.id.clone());
             }
         }
-
-        for (id, host) in view.silent_hosts() {
-            if host.has_lost_api_server && host.keeps_connections() {
-                for port in control_plane_ports(view) {
-                    flows.lost.entry(port).or_default().extend(paths_to(dataplane, id));
-                }
-            }
-        }
-
-        for (port, hosts) in view.lost_sessions() {
-            for host in hosts {
-                flows.lost.entry(*port).or_default().extend(paths_to(dataplane, host));
-            }
-        }
-
-        for change in previous.frontends.changes(&dataplane.frontends) {
-            let Some((old, new)) = change.old.zip(change.new) else { continue };
-            let has_returned = old.delegated.is_some() && new.delegated.is_none();
-            if has_returned && proxy_drops(view, change.key, old) {
-                flows.dropped_by_proxy.insert(*change.key);
-            }
-        }
         flows
     }
+}
+
+/// By port, the paths to the hosts that have lost its sessions, or its API server.
+fn lost_hosts(view: &View, dataplane: &DataPlane) -> BTreeMap<TransportAddr, BTreeSet<String>> {
+    let mut lost = BTreeMap::<_, BTreeSet<_>>::new();
+    for (id, host) in view.silent_hosts() {
+        if host.has_lost_api_server && host.keeps_connections() {
+            for port in control_plane_ports(view) {
+                lost.entry(port).or_default().extend(paths_to(dataplane, id));
+            }
+        }
+    }
+
+    for (port, hosts) in view.lost_sessions() {
+        for host in hosts {
+            lost.entry(*port).or_default().extend(paths_to(dataplane, host));
+        }
+    }
+    lost
+}
+
+/// The ports that are no longer delegated to a service proxy which dropped their traffic.
+fn dropped_by_proxy(
+    view: &View,
+    previous: &DataPlane,
+    dataplane: &DataPlane,
+) -> BTreeSet<TransportAddr> {
+    let mut ports = BTreeSet::new();
+    for change in previous.frontends.changes(&dataplane.frontends) {
+        let Some(old) = change.old else { continue };
+        let Some(new) = change.new else { continue };
+
+        let has_returned = old.delegated.is_some() && new.delegated.is_none();
+        if has_returned && proxy_drops(view, change.key, old) {
+            ports.insert(*change.key);
+        }
+    }
+    ports
 }
 
 /// New UDP flows would be lost on their visit to a peer that does not answer.

@@ -39,19 +39,20 @@ pub(super) fn plan(view: &View) -> Ownership {
 
 /// Updates the last plan for the changed addresses and Services.
 pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>) -> Ownership {
-    let PreviousPlan { view: old, desired } = *last;
-    let before = &desired.dataplane.vips;
+    let PreviousPlan { view: old_view, desired } = *last;
+    let old_vips = &desired.dataplane.vips;
 
-    let mut vips = before.clone();
+    let mut vips = old_vips.clone();
     for vip in &changes.addresses {
         vips.set(vip, vips::of(view, vip));
     }
     let announcements = announcements::replan(view, &vips, last, &changes.addresses);
 
     let mut addresses = desired.addresses.clone();
-    let changed_ports = old.ports.changes(&view.ports).map(|change| change.key);
-    for vip in changes.addresses.iter().chain(changed_ports.map(|(vip, ..)| vip)) {
-        let held_before = held_addresses(old, before, vip);
+    let changed_ports = old_view.ports.changes(&view.ports).map(|change| change.key);
+    let vips_of_changed_ports = changed_ports.map(|(vip, ..)| vip);
+    for vip in changes.addresses.iter().chain(vips_of_changed_ports) {
+        let held_before = held_addresses(old_view, old_vips, vip);
         replace_in_set(&mut addresses, &held_before, held_addresses(view, &vips, vip));
     }
 

@@ -112,15 +112,18 @@ pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
 pub(super) fn targets(view: &View, desired: &DataPlane) -> BTreeMap<IpAddr, PathTarget> {
     let config = &view.config;
     let of_services = view.ports.values().map(Arc::as_ref);
-    let balances = config.load_balancers.iter().chain(of_services).any(uses_peers);
-    if !balances || view.forwards.is_some() || config.wireguard.is_some() {
+    let forwards_to_peers = config.load_balancers.iter().chain(of_services).any(uses_peers);
+    if !forwards_to_peers || view.forwards.is_some() || config.wireguard.is_some() {
         return BTreeMap::new();
     }
 
     let mut targets = BTreeMap::new();
     for v4 in [true, false] {
         let Some(source) = primary_address(&config.local_peer, v4) else { continue };
-        let vips = [configured_vips(view, desired, v4), service_vips(view, v4)];
+        let vips = SampledVips {
+            configured: configured_vips(view, desired, v4),
+            of_services: service_vips(view, v4),
+        };
 
         for peer in config.probed_peers() {
             if let Some(address) = primary_address(peer, v4)
@@ -134,13 +137,19 @@ pub(super) fn targets(view: &View, desired: &DataPlane) -> BTreeMap<IpAddr, Path
     targets
 }
 
+/// The VIPs of one IP family that probes are sent from.
+struct SampledVips {
+    configured: BTreeSet<IpAddr>,
+    of_services: BTreeSet<IpAddr>,
+}
+
 /// The next hops and VIPs with which the paths to one peer are probed; `None` without a next hop on an uplink.
 fn target(
     view: &View,
     desired: &DataPlane,
     peer: &Peer,
     source: IpAddr,
-    [configured_vips, service_vips]: &[BTreeSet<IpAddr>; 2],
+    vips: &SampledVips,
 ) -> Option<PathTarget> {
     let node = desired.nodes.get(&peer.id)?;
     let hop = probe_hop(desired, node.hop(source.is_ipv4())?)?;
@@ -164,10 +173,10 @@ fn target(
         vips: Vec::new(),
         service_vips: Vec::new(),
     };
-    for vip in configured_vips {
+    for vip in &vips.configured {
         target.vips.extend(vip_probe(view, desired, &target, vip));
     }
-    for vip in service_vips {
+    for vip in &vips.of_services {
         target.service_vips.extend(vip_probe(view, desired, &target, vip));
     }
     Some(target)

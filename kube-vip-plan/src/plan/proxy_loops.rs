@@ -10,25 +10,25 @@ use crate::view::View;
 
 type Proxies = BTreeMap<SocketAddr, Proxy>;
 
-/// For each listener, the indices of the backends that are listeners too, with those listeners.
-type Chains = BTreeMap<SocketAddr, Vec<(usize, SocketAddr)>>;
+/// For each listener, its backends that are local listeners too.
+type Graph = BTreeMap<SocketAddr, Vec<Edge>>;
+
+struct Edge {
+    /// The backend's index in [`Proxy::upstreams`].
+    upstream: usize,
+    /// The listener that accepts the connections to that backend.
+    listener: SocketAddr,
+}
 
 /// Excludes each backend that leads back to its own proxy, directly or through other local proxies.
 pub(super) fn exclude(view: &View, proxies: &mut Proxies) {
-    let mut chains = Chains::new();
-    for (address, proxy) in proxies.iter() {
-        for (index, upstream) in proxy.upstreams.iter().enumerate() {
-            if let Some(next) = listener_at(view, proxies, upstream.backend.address) {
-                chains.entry(*address).or_default().push((index, next));
-            }
-        }
-    }
+    let graph = graph(view, proxies);
 
     let mut looping_backends = BTreeSet::new();
-    for (address, steps) in &chains {
-        for (index, next) in steps {
-            if reaches(&chains, *next, *address) {
-                looping_backends.insert((proxies[address].name.clone(), *index));
+    for (address, edges) in &graph {
+        for edge in edges {
+            if reaches(&graph, edge.listener, *address) {
+                looping_backends.insert((proxies[address].name.clone(), edge.upstream));
             }
         }
     }
@@ -41,6 +41,18 @@ pub(super) fn exclude(view: &View, proxies: &mut Proxies) {
             }
         }
     }
+}
+
+fn graph(view: &View, proxies: &Proxies) -> Graph {
+    let mut graph = Graph::new();
+    for (address, proxy) in proxies {
+        for (index, upstream) in proxy.upstreams.iter().enumerate() {
+            if let Some(listener) = listener_at(view, proxies, upstream.backend.address) {
+                graph.entry(*address).or_default().push(Edge { upstream: index, listener });
+            }
+        }
+    }
+    graph
 }
 
 /// The local proxy listener that would accept a connection to `backend`, at that address or at a wildcard.
@@ -63,14 +75,14 @@ fn is_local(view: &View, address: IpAddr) -> bool {
 }
 
 /// Whether a connection to the listener `from` can arrive at the listener `to`.
-fn reaches(chains: &Chains, from: SocketAddr, to: SocketAddr) -> bool {
+fn reaches(graph: &Graph, from: SocketAddr, to: SocketAddr) -> bool {
     let mut seen = BTreeSet::new();
     let mut pending = vec![from];
     while let Some(listener) = pending.pop() {
         if seen.insert(listener)
-            && let Some(steps) = chains.get(&listener)
+            && let Some(edges) = graph.get(&listener)
         {
-            pending.extend(steps.iter().map(|(_, next)| *next));
+            pending.extend(edges.iter().map(|edge| edge.listener));
         }
     }
     seen.contains(&to)

@@ -30,9 +30,11 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let has_side_devices = has_side_devices(view);
     let mut devices = select(view);
     devices.sort_by_key(|(_, link)| link.index);
+
     let mut planned = BTreeMap::new();
     for (name, link) in devices {
         let mut device = reply_device(link);
+        // A side device also gets the balancer, so that the clients behind it reach the VIPs.
         let is_side_device =
             has_side_devices && planned.len() < MAX_ROUTABLE && !is_port(view, link);
         if is_side_device {
@@ -71,9 +73,12 @@ fn select(view: &View) -> Vec<(&String, &Link)> {
         let is_overlay = OVERLAYS.contains(&link.kind.as_str());
         if rules.name(name) || (rules.by_kind && is_overlay) {
             devices.push((name, link));
-        } else if (needs_routable && is_routable(view, name, link))
-            || (has_side_devices && leads_to_containers(view, name, link))
-        {
+            continue;
+        }
+
+        let may_carry_replies = (needs_routable && is_routable(view, name, link))
+            || (has_side_devices && leads_to_containers(view, name, link));
+        if may_carry_replies {
             routable.push((name, link));
         }
     }

@@ -97,12 +97,12 @@ pub(super) fn plan(view: &View, vips: &Vips, last: Option<&PreviousPlan<'_>>) ->
         }
     }
 
-    let last = last.and_then(|last| last.desired.announcements.routing.as_ref());
+    let old = last.and_then(|last| last.desired.announcements.routing.as_ref());
     Some(Routing {
         peerings: routing.peerings.clone(),
-        bgp: reuse(last.map(|last| &last.bgp), bgp.into_iter().collect()),
+        bgp: reuse(old.map(|old| &old.bgp), bgp.into_iter().collect()),
         table: routing.table.clone(),
-        table_routes: reuse(last.map(|last| &last.table_routes), table),
+        table_routes: reuse(old.map(|old| &old.table_routes), table),
         converged: view.converged,
         drained: view.drained,
     })
@@ -198,7 +198,8 @@ fn withhold_reason(
 
     // A port without a frontend reaches the service proxy only where the address is assigned.
     let ports: Vec<_> = ports_at(&view.ports, *address).collect();
-    if !owns && !vip.is_routed() && ports.iter().any(|(_, balancer)| balancer.lacks_frontend()) {
+    let lacks_address = !owns && !vip.is_routed();
+    if lacks_address && ports.iter().any(|(_, balancer)| balancer.lacks_frontend()) {
         return Some(Withheld::NotOwner);
     }
 
@@ -233,15 +234,15 @@ fn missing_endpoint_reason(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -
         return Some(Withheld::NoEndpoint);
     }
 
-    let mut backends =
+    let mut pods_of_family =
         balancer.serving_endpoints().filter(|pod| pod.address.is_ipv4() == vip.is_ipv4());
     if nat::preserves_client_ip(balancer) {
-        let has_local_pod = backends.any(|pod| view.is_local_pod(pod));
+        let has_local_pod = pods_of_family.any(|pod| view.is_local_pod(pod));
         return if has_local_pod { None } else { Some(Withheld::NoLocalEndpoint) };
     }
 
     // A Service without endpoints only gets here if it opted in to being announced.
-    if has_endpoints && backends.next().is_none() {
+    if has_endpoints && pods_of_family.next().is_none() {
         return Some(Withheld::NoEndpoint);
     }
     None

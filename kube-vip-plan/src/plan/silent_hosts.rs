@@ -39,13 +39,17 @@ pub(super) fn former_peer<'a>(
 ) -> Option<(&'a Peer, Silence)> {
     let host = host_of(topology.view, backend)?;
     let peer = topology.view.config.remote_peer(backend.node.as_deref()?)?;
+    let v4 = vip.is_ipv4();
 
-    if topology.blocked_peers.reason(topology.view, balancer, peer, vip.is_ipv4()).is_some() {
+    let is_firewalled = topology.blocked_peers.reason(topology.view, balancer, peer, v4).is_some();
+    if is_firewalled {
         return None;
     }
 
-    let obstacle = peers::obstacle(topology.seed, &host.probes, peer, vip.is_ipv4());
-    (host.had_data_plane() && obstacle.is_none()).then_some((peer, host.silence))
+    // The host is judged by its last probe results from before the silence.
+    let obstacle = peers::obstacle(topology.seed, &host.probes, peer, v4);
+    let was_usable = host.had_data_plane() && obstacle.is_none();
+    was_usable.then_some((peer, host.silence))
 }
 
 /// Gives backends on silent hosts a path where a frontend still needs one, and makes the frontend drop rather than
@@ -83,15 +87,14 @@ pub(super) fn restore_paths(
         }
 
         let is_awaited = host.keeps_connections() && (is_service || !host.has_lost_api_server);
-        if !is_awaited {
+        let must_drop = if is_awaited {
+            has_changed = true;
+            port.restore_path(backend)
+        } else {
             // A refusal helps only a client that can go elsewhere.
-            frontend.silent |=
-                !has_usable_backend && backend.weight > 0 && host.silence != Silence::Rebooted;
-            continue;
-        }
-
-        has_changed = true;
-        frontend.silent |= port.await_backend(backend);
+            !has_usable_backend && backend.weight > 0 && host.silence != Silence::Rebooted
+        };
+        frontend.silent |= must_drop;
     }
 
     if has_changed {
@@ -110,9 +113,9 @@ struct Port<'a, 'view> {
 }
 
 impl Port<'_, '_> {
-    /// Gives a backend whose host may return a path, if one is possible. Returns whether the frontend must drop rather
-    /// than refuse connections.
-    fn await_backend(&self, backend: &mut Backend) -> bool {
+    /// Gives a path, if possible, to a backend whose silent host may come back. Returns whether the frontend must drop
+    /// rather than refuse connections.
+    fn restore_path(&self, backend: &mut Backend) -> bool {
         let Self { topology, balancer, vip, has_usable_backend, uses_nftables } = *self;
         if uses_nftables {
             // nftables ends the UDP flows of a backend without a path.

@@ -39,15 +39,11 @@ impl<'a> BlockedPeers<'a> {
                     peers.insert((peer.id.as_str(), v4));
                 }
             }
-
-            let has_programs = peer
-                .addresses
-                .iter()
-                .any(|address| matches!(view.probes.get(address), Some(Probe::Answered(_))));
-            let prefers_v4 = true;
-            has_peer_without_firewall |= has_programs && !sides(view, peer, prefers_v4).at_peer;
+            has_peer_without_firewall |= runs_without_firewall(view, peer);
         }
-        Self { peers, spares_services: has_peer_without_firewall && !is_entry(view) }
+
+        let spares_services = has_peer_without_firewall && !is_entry(view);
+        Self { peers, spares_services }
     }
 
     pub(super) fn contains(&self, peer: &str, v4: bool) -> bool {
@@ -91,6 +87,13 @@ pub(super) fn is_affected(view: &View, balancer: &LoadBalancer) -> bool {
     follows_test(balancer) && delivery::requested(view, &balancer.name) != Datapath::Fast
 }
 
+/// Whether a peer's programs answer probes, and no stateful firewall was found in front of it.
+fn runs_without_firewall(view: &View, peer: &Peer) -> bool {
+    let has_answered = |address| matches!(view.probes.get(address), Some(Probe::Answered(_)));
+    let prefers_v4 = true;
+    peer.addresses.iter().any(has_answered) && !sides(view, peer, prefers_v4).at_peer
+}
+
 /// The results for an IP family, or for the other family while this one has none.
 fn sides(view: &View, peer: &Peer, v4: bool) -> StatefulSides {
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
@@ -128,9 +131,9 @@ pub fn path_degradation(view: &View, peer: &Peer, v4: bool) -> Option<String> {
     let mut balancers =
         view.config.load_balancers.iter().chain(view.ports.values().map(Arc::as_ref));
 
-    if is_probed
-        && view.forwards.is_none()
-        && paths::blockage(&view.probes, peer, v4).is_none()
+    let could_forward =
+        is_probed && view.forwards.is_none() && paths::blockage(&view.probes, peer, v4).is_none();
+    if could_forward
         && let Some(host) = firewall_host(view, peer, v4)
         && balancers.any(|balancer| is_affected(view, balancer))
     {

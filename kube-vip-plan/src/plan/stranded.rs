@@ -8,7 +8,7 @@ use kube_vip_types::services::Name;
 use super::delivery::CALICO_EBPF_DEVICE;
 use super::vips::is_owned;
 use super::{DataPlane, nat, paths, stateful};
-use crate::config::{Forwarding, LoadBalancer, ServicePorts, TransportAddr};
+use crate::config::{Forwarding, LoadBalancer, Peer, ServicePorts, TransportAddr};
 use crate::view::View;
 
 /// The Services with policy Local whose address this host owns, but whose Pods it cannot reach. Temporary causes, such
@@ -18,10 +18,13 @@ pub fn stranded_services(view: &View, dataplane: &DataPlane) -> BTreeSet<Name> {
 
     let mut names = BTreeSet::new();
     for (port, balancer) in view.ports.iter() {
+        if !obstacles.is_stranded(dataplane, port, balancer) {
+            continue;
+        }
+
+        // The load balancer's name is `namespace/name`, followed by `:port` if the port has a name.
         let service = balancer.name.split(':').next().unwrap_or_default();
-        if obstacles.strand(dataplane, port, balancer)
-            && let Some((namespace, name)) = service.split_once('/')
-        {
+        if let Some((namespace, name)) = service.split_once('/') {
             names.insert(Name::new(namespace, name));
         }
     }
@@ -34,7 +37,7 @@ pub fn ports_for_election(view: &View) -> ServicePorts {
     let Some(obstacles) = Obstacles::of(view) else { return ports };
 
     for (port, balancer) in view.ports.iter() {
-        if obstacles.require_local_pod(port, balancer) {
+        if obstacles.needs_owner_with_pod(port, balancer) {
             let proxied =
                 LoadBalancer { forwarding: Forwarding::Bypass, ..LoadBalancer::clone(balancer) };
             ports.insert(*port, Arc::new(proxied));
@@ -62,23 +65,23 @@ impl<'a> Obstacles<'a> {
         (has_any && view.forwards.is_none()).then_some(Self { view, has_calico, has_blocked_peer })
     }
 
-    fn need_proxy(&self, port: &TransportAddr) -> bool {
+    fn is_left_to_proxy(&self, port: &TransportAddr) -> bool {
         self.has_calico || self.view.proxy_ports().contains_key(port)
     }
 
     /// Whether the port has policy Local, and some owner could not forward it.
-    fn require_local_pod(&self, port: &TransportAddr, balancer: &LoadBalancer) -> bool {
+    fn needs_owner_with_pod(&self, port: &TransportAddr, balancer: &LoadBalancer) -> bool {
         if !nat::preserves_client_ip(balancer) || balancer.forwarding != Forwarding::Auto {
             return false;
         }
 
         let meets_firewall =
             !self.view.stateful_paths().is_empty() && stateful::is_affected(self.view, balancer);
-        self.need_proxy(port) || self.has_blocked_peer || meets_firewall
+        self.is_left_to_proxy(port) || self.has_blocked_peer || meets_firewall
     }
 
     /// Whether this host owns the port, and reaches none of its Pods.
-    pub(super) fn strand(
+    pub(super) fn is_stranded(
         &self,
         dataplane: &DataPlane,
         port: &TransportAddr,
@@ -86,17 +89,23 @@ impl<'a> Obstacles<'a> {
     ) -> bool {
         let (vip, ..) = port;
         let has_pods = balancer.serving_endpoints().next().is_some();
-        if !has_pods || !self.require_local_pod(port, balancer) || !is_owned(&dataplane.vips, vip) {
+        if !has_pods
+            || !self.needs_owner_with_pod(port, balancer)
+            || !is_owned(&dataplane.vips, vip)
+        {
             return false;
         }
 
         balancer.serving_endpoints().all(|pod| {
             let peer = pod.node.as_deref().and_then(|node| self.view.config.remote_peer(node));
-            let Some(peer) = peer else { return false };
-
-            self.need_proxy(port)
-                || paths::blockage(&self.view.probes, peer, vip.is_ipv4()).is_some()
-                || stateful::firewall_host(self.view, peer, vip.is_ipv4()).is_some()
+            peer.is_some_and(|peer| self.cannot_forward(port, peer))
         })
+    }
+
+    fn cannot_forward(&self, port: &TransportAddr, peer: &Peer) -> bool {
+        let (vip, ..) = port;
+        self.is_left_to_proxy(port)
+            || paths::blockage(&self.view.probes, peer, vip.is_ipv4()).is_some()
+            || stateful::firewall_host(self.view, peer, vip.is_ipv4()).is_some()
     }
 }

@@ -92,7 +92,9 @@ fn add_bridge_ports(view: &View, uplinks: &mut BTreeMap<String, Uplink>) {
     }
 
     for (_, port, bridge) in ports.into_iter().take(MAX_BRIDGE_PORTS) {
-        bridges.entry(bridge).and_modify(|uplink| uplink.ports.push(port));
+        if let Some(uplink) = bridges.get_mut(&bridge) {
+            uplink.ports.push(port);
+        }
     }
 }
 

@@ -51,12 +51,13 @@ pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
     Some(plan_vip(view, own_id, address, interfaces))
 }
 
-/// Plans a VIP's owner, and whether it is assigned here. `interfaces` yields the indices of those that have the address.
+/// Plans a VIP's owner, and whether it is assigned here. `assigned_to` yields the indices of the interfaces that have
+/// the address.
 fn plan_vip(
     view: &View,
     own_id: Symbol,
     address: &IpAddr,
-    mut interfaces: impl Iterator<Item = u32>,
+    mut assigned_to: impl Iterator<Item = u32>,
 ) -> Vip {
     let config = &view.config;
     let record = config.vips.get(address);
@@ -80,20 +81,20 @@ fn plan_vip(
     if let Some(record) = record
         && record.is_routed()
     {
-        let device = routes::device(view, address, record, vip.grant.is_some());
-        let device = device.and_then(|name| view.links.get(name)).map(|link| link.index);
-        vip.held = interfaces.any(|index| Some(index) == device);
+        let device_name = routes::device(view, address, record, vip.grant.is_some());
+        let device = device_name.and_then(|name| view.links.get(name));
+        vip.held = device.is_some_and(|link| assigned_to.any(|index| index == link.index));
         vip.routed = true;
         return vip;
     }
 
     // Pass traffic to the kernel only if the address is actually assigned.
     if vip.grant.is_some() {
-        vip.held = interfaces.next().is_some();
+        vip.held = assigned_to.next().is_some();
     } else if keeps_address(view, address, role)
         && let Some(link) = link(view, address)
     {
-        vip.held = interfaces.any(|index| index == link.index);
+        vip.held = assigned_to.any(|index| index == link.index);
     }
 
     vip.is_confined = config.features.rules.get(address).is_some_and(|rule| rule.is_confined);

@@ -19,13 +19,7 @@ type Test = fn(&Route, &Rule) -> bool;
 
 /// Chooses the delivery under which `rules` keep their effect on `routes`, and names the deciding chain.
 pub(super) fn choose(rules: &[Rule], routes: &[Route], is_service: bool) -> Delivery {
-    // Describes the first rule that passes `test` for any route.
-    let find_reason = |test: Test, effect: &str| {
-        let rule = rules.iter().find(|rule| {
-            routes.iter().any(|route| rule.has_family_of(route.frontend.0) && test(route, rule))
-        })?;
-        Some(format!("chain `{}` {effect}", rule.chain))
-    };
+    let find_reason = |test: Test, effect: &str| describe_first_match(rules, routes, test, effect);
 
     let frontend_rule =
         find_reason(Route::is_named_by, "has a rule for the frontend's address or port");
@@ -43,6 +37,7 @@ pub(super) fn choose(rules: &[Rule], routes: &[Route], is_service: bool) -> Deli
         return Delivery::fast(reason);
     }
 
+    // A rule for the backend works only on the fast path, but one for the frontend takes precedence.
     if frontend_rule.is_none()
         && let Some(reason) = backend_rule
     {
@@ -54,6 +49,24 @@ pub(super) fn choose(rules: &[Rule], routes: &[Route], is_service: bool) -> Deli
         Some(reason) => Delivery { is_forwarding_closed, ..Delivery::through_netfilter(reason) },
         None => Delivery::default(),
     }
+}
+
+/// Names the chain of the first rule that passes `test` for any route, followed by its `effect`.
+fn describe_first_match(
+    rules: &[Rule],
+    routes: &[Route],
+    test: Test,
+    effect: &str,
+) -> Option<String> {
+    for rule in rules {
+        for route in routes {
+            let (vip, ..) = route.frontend;
+            if rule.has_family_of(vip) && test(route, rule) {
+                return Some(format!("chain `{}` {effect}", rule.chain));
+            }
+        }
+    }
+    None
 }
 
 impl Route {
@@ -110,10 +123,10 @@ impl Route {
 
         // Translated connections skip the rules behind a shortcut. Only the backend's address shows that such a rule is
         // meant for them.
+        let is_skipped_after_nat = rule.position.shortcut.is_some() && self.passes_after_nat(rule);
         let restricts_port = selector.names_port()
             && (selector.sources != Sources::All || selector.action == Action::Deny);
-        rule.position.shortcut.is_some()
-            && self.passes_after_nat(rule)
+        is_skipped_after_nat
             && selector.names_address()
             && (selector.bans_clients() || restricts_port)
     }

@@ -187,7 +187,7 @@ fn attach_macvlan(
 /// Fails if the macvlan's MAC address or name belongs to something else, such as a node or a VLAN.
 fn reject_conflicts(view: &View, macvlan: &Macvlan) -> Result<(), String> {
     let mac = Mac(macvlan.mac);
-    if is_foreign(view, mac) {
+    if is_mac_taken(view, mac) {
         return Err(format!(
             "MAC address {mac} belongs to a node or router; change or remove kube-vip.io/hwaddr"
         ));
@@ -227,7 +227,7 @@ pub(in crate::plan) fn is_up(view: &View, macvlan: &Macvlan) -> bool {
 }
 
 /// Whether a MAC address is this host's, a peer's or a router's.
-fn is_foreign(view: &View, mac: Mac) -> bool {
+fn is_mac_taken(view: &View, mac: Mac) -> bool {
     let groups = LinkGroups::of(&view.config.instance);
     let own_groups = [groups.macvlan, groups.deleted];
     if view.links.values().any(|link| link.mac == mac && !own_groups.contains(&link.group)) {

@@ -130,7 +130,8 @@ impl Feature for Planner {
         }
 
         // The address in the status stands until the gateway has been asked.
-        let address = *view.external_addresses.get(&service.name).unwrap_or(&upnp.published);
+        let gateway_answer = view.external_addresses.get(&service.name).copied();
+        let address = gateway_answer.unwrap_or(upnp.published);
         extras.external = match address {
             Some(address) if !ports.is_empty() => Some((address, ports)),
             _ => None,

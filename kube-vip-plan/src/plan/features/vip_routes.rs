@@ -88,9 +88,14 @@ fn subnet_routes(view: &View, desired: &Desired) -> Vec<Route> {
 fn configured_route(view: &View, route: &VipRoute) -> Result<Route, String> {
     let VipRoute { vip, destination, gateway, source, .. } = *route;
     let link = match &route.interface {
-        Some(name) => Some(uplinks::find(view, name).ok_or_else(|| {
-            format!("failed to add the route to {destination}: interface {name} does not exist")
-        })?),
+        Some(name) => {
+            let Some(link) = uplinks::find(view, name) else {
+                return Err(format!(
+                    "failed to add the route to {destination}: interface {name} does not exist"
+                ));
+            };
+            Some(link)
+        }
         None if gateway.is_none() => vips::link(view, &vip),
         None => None,
     };

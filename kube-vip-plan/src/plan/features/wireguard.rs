@@ -138,9 +138,8 @@ fn owned(view: &View, tunnel: &Arc<Tunnel>, epoch: u64, has_address: bool) -> Ow
         }
     }
 
-    if config.vips.get(&vip).is_some_and(|record| !record.of_service)
-        && let Some((server, _)) = &config.local_server
-    {
+    let is_control_plane = config.vips.get(&vip).is_some_and(|record| !record.of_service);
+    if is_control_plane && let Some((server, _)) = &config.local_server {
         backends.insert((vip, server.port(), Protocol::Tcp));
     }
 

@@ -38,17 +38,14 @@ pub(super) fn plan(
     changes: Option<&Changes<'_>>,
 ) -> (Frontends, Hops) {
     let view = topology.view;
-    let reusable = last.filter(|last| {
-        last.view.has_service_proxy == view.has_service_proxy
-            && last.has_same_paths(topology)
-            && !last.moves_backend(topology)
-    });
+    let reusable = last.filter(|last| has_valid_paths(last, topology));
     let planner = PortPlanner { topology, last, reusable };
 
     // Like Go kube-vip, WireGuard mode needs no service proxy.
-    let is_left_to_proxy = by_nftables(view) && view.config.wireguard.is_none();
+    let proxy_serves_services = by_nftables(view) && view.config.wireguard.is_none();
+
     // While the paths are unchanged, only the affected ports are planned again.
-    if !is_left_to_proxy
+    if !proxy_serves_services
         && let Some(last) = reusable
         && let Some(changes) = changes
         && let Some(changed) = changes.affected_ports(&last, view)
@@ -59,7 +56,7 @@ pub(super) fn plan(
         return replan(topology, &last, changed, &replanned);
     }
 
-    let mut frontends = if is_left_to_proxy {
+    let mut frontends = if proxy_serves_services {
         offline_nodes::plan(topology)
     } else {
         // Building the map in bulk from sorted input is faster than inserting.
@@ -69,6 +66,13 @@ pub(super) fn plan(
 
     let hops = nat::hops(&frontends, topology);
     (frontends, hops)
+}
+
+/// Whether the last plan's paths to backends still hold.
+fn has_valid_paths(last: &PreviousPlan<'_>, topology: &Topology<'_>) -> bool {
+    last.view.has_service_proxy == topology.view.has_service_proxy
+        && last.has_same_paths(topology)
+        && !last.moves_backend(topology)
 }
 
 /// Plans the frontends of Service ports. Unchanged ones keep their `Arc`.
@@ -112,13 +116,13 @@ fn replan(
     mut changed: BTreeSet<TransportAddr>,
     replanned: &Part,
 ) -> (Frontends, Hops) {
-    let DataPlane { frontends: known, hops, .. } = &last.desired.dataplane;
+    let DataPlane { frontends: old_frontends, hops: old_hops, .. } = &last.desired.dataplane;
     let config = &topology.view.config;
 
     changed.extend(replanned.keys());
-    // A port that the TCP proxy can serve too gains and loses its frontend with the paths, so all are checked.
+    // A port that the TCP proxy can also serve gains or loses its frontend as paths change, so all ports are checked.
     if !config.features.host.balancers.is_empty() {
-        changed.extend(known.keys());
+        changed.extend(old_frontends.keys());
     }
     // With `AllDown::Local`, backend health adds and removes frontends.
     for balancer in &config.load_balancers {
@@ -127,11 +131,11 @@ fn replan(
         }
     }
 
-    let mut frontends = known.clone();
-    // Hosts with Services also keep NAT next hops to nodes without an agent, so the first and last port matter.
+    // Only a host with Service ports keeps NAT next hops to all nodes without an agent.
     let mut has_same_hops = last.view.ports.is_empty() == topology.view.ports.is_empty();
+    let mut frontends = old_frontends.clone();
     for port in &changed {
-        let old = known.get(port);
+        let old = old_frontends.get(port);
         let new = replanned.get(port);
         if old != new && old.into_iter().chain(new).any(|frontend| frontend.has_hops()) {
             has_same_hops = false;
@@ -139,7 +143,7 @@ fn replan(
         frontends.set(port, new.cloned());
     }
 
-    let hops = if has_same_hops { hops.clone() } else { nat::hops(&frontends, topology) };
+    let hops = if has_same_hops { old_hops.clone() } else { nat::hops(&frontends, topology) };
     (frontends, hops)
 }
 
@@ -274,12 +278,11 @@ pub(super) fn service_proxy_ports(
     last: Option<PreviousPlan<'_>>,
 ) -> BTreeSet<TransportAddr> {
     if by_nftables(view) {
-        let ports = view.ports.keys().copied();
-        return ports
-            .filter(|(address, ..)| vips.get(address).is_some_and(|vip| vip.guarded))
-            .collect();
+        let is_guarded = |address: &IpAddr| vips.get(address).is_some_and(|vip| vip.guarded);
+        return view.ports.keys().copied().filter(|(address, ..)| is_guarded(address)).collect();
     }
 
+    // A set that was planned for nftables has other ports, so it cannot be updated.
     let Some(last) = last.filter(|last| !by_nftables(last.view)) else {
         let bypassed = view.ports.iter().filter(|(_, balancer)| !is_balanced(balancer));
         return bypassed.map(|(port, _)| *port).collect();
@@ -418,6 +421,8 @@ fn disable_standby_backups(view: &View, balancer: &LoadBalancer, frontend: &mut 
 fn without_backends(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let routed = topology.vips.get(&address).is_some_and(|vip| vip.routed)
         || topology.view.config.is_also_anycast(&address);
+    // A reply to a routed VIP might come to any host, so NAT must use this host's address as the source.
+    let replies_may_stray = routed && topology.view.config.wireguard.is_none();
 
     Frontend {
         name: Arc::clone(&balancer.name),
@@ -427,9 +432,7 @@ fn without_backends(topology: &Topology<'_>, balancer: &LoadBalancer, address: I
         seed: topology.seed,
         host_address: !balancer.bind_to_vip,
         routed,
-        // A reply to a routed VIP might come to any host.
-        from_node: (routed && topology.view.config.wireguard.is_none())
-            || nat::is_from_node(balancer),
+        from_node: replies_may_stray || nat::is_from_node(balancer),
         // When a partition heals, clients of the other side's owner may reach this host before it finds their backends.
         silent: balancer.no_backend == NoBackend::Drop || topology.is_cut_off(address.is_ipv4()),
         rate_limit: balancer.rate_limit,
@@ -453,9 +456,10 @@ fn exclude_unhealthy(frontend: &mut Frontend, all_down: AllDown, owns_address: b
         let is_pending = backend.health.as_deref().is_some_and(Health::is_pending);
         backend.is_down(owns_address) && !is_pending
     });
-    frontend.all_down = has_usable && all_failed && all_down != AllDown::Refuse;
+    let fails_open = has_usable && all_failed && all_down != AllDown::Refuse;
 
+    frontend.all_down = fails_open;
     for backend in frontend.backends.values_mut() {
-        backend.excluded = backend.is_down(owns_address) && !frontend.all_down;
+        backend.excluded = backend.is_down(owns_address) && !fails_open;
     }
 }

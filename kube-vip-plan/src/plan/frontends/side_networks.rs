@@ -40,11 +40,10 @@ pub(super) fn missing_on_peer(
     }
 
     for pod in frontend.served_by().values() {
-        if let Some(node) = pod.node.as_deref()
-            && pod.weight > 0
-            && pod.way == ForwardingPath::Peer
-            && lacks_network(topology, node, *interface, network) == Some(true)
-        {
+        let Some(node) = pod.node.as_deref() else { continue };
+
+        let is_ready_on_peer = pod.weight > 0 && pod.way == ForwardingPath::Peer;
+        if is_ready_on_peer && lacks_network(topology, node, *interface, network) == Some(true) {
             return Some(format!("{node} has Pods, but no address in {network} to reply from"));
         }
     }

@@ -85,17 +85,16 @@ impl Retention {
     ) -> (Cow<'a, DataPlane>, Retained) {
         let mut plan = Cow::Borrowed(desired);
 
-        // Service ports that were deleted are called removed, and ports that a plain host has dropped are called retired.
-        // Removed ports must not take the room of others.
+        // Deleted Service ports are kept only while they cannot take the room of others.
         if maps.is_crowded || !maps.is_synced {
             self.removed_ports.clear();
         }
         self.removed_ports.add_to(&mut plan, now);
 
+        // The ports that a plain host has dropped are kept unless an update may have failed for lack of room.
         if self.is_plain_host {
             self.retired_ports.follow(&plan, now);
         }
-        // The last update may have failed for lack of room.
         if maps.is_crowded && !maps.is_synced {
             self.retired_ports.clear();
         }

@@ -36,7 +36,9 @@ impl ReplacedPods {
         let Some((local_id, _)) = plan.local() else { return };
 
         for change in previous.changes(&plan.frontends) {
-            let (Some(old), Some(new)) = (change.old, change.new) else { continue };
+            let Some(old) = change.old else { continue };
+            let Some(new) = change.new else { continue };
+
             let port = change.key;
             if matches!(port, (_, _, Protocol::Udp)) && service_ports.contains_key(port) {
                 self.follow_port(*port, old, new, local_id, now);

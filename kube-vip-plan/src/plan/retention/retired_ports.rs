@@ -29,18 +29,7 @@ struct RetiredPort {
 impl RetiredPorts {
     /// Adds the ports that have left the plan, and drops those that have returned, expired or lost their VIP.
     pub(super) fn follow(&mut self, desired: &DataPlane, now: Instant) {
-        for change in self.last_plan.frontends.changes(&desired.frontends) {
-            let (address, _, Protocol::Tcp) = change.key else { continue };
-            let (Some(frontend), None) = (change.old, change.new) else { continue };
-
-            let host_address = self.last_plan.vips.get(address).filter(|vip| vip.host_address);
-            let retired = RetiredPort {
-                frontend: Arc::clone(frontend),
-                since: now,
-                host_address: host_address.cloned(),
-            };
-            self.ports.insert(*change.key, retired);
-        }
+        self.retire_missing(desired, now);
 
         self.ports.retain(|port, retired| {
             let (address, ..) = port;
@@ -50,11 +39,30 @@ impl RetiredPorts {
             has_address && !is_expired && !desired.frontends.contains_key(port)
         });
 
-        // Replies to the host's address are only looked at while it has NAT ports.
-        let nat_ports = self.last_plan.nat_ports;
+        // Retired ports keep the old NAT port range, without which the programs ignore replies to the host's address.
+        let old_nat_ports = self.last_plan.nat_ports;
         self.last_plan = desired.clone();
         if desired.nat_ports.is_empty() && !self.ports.is_empty() {
-            self.last_plan.nat_ports = nat_ports;
+            self.last_plan.nat_ports = old_nat_ports;
+        }
+    }
+
+    /// Adds the TCP ports that the last plan had, and `desired` lacks.
+    fn retire_missing(&mut self, desired: &DataPlane, now: Instant) {
+        for change in self.last_plan.frontends.changes(&desired.frontends) {
+            let (address, _, protocol) = change.key;
+            if *protocol != Protocol::Tcp || change.new.is_some() {
+                continue;
+            }
+            let Some(frontend) = change.old else { continue };
+
+            let host_address = self.last_plan.vips.get(address).filter(|vip| vip.host_address);
+            let retired = RetiredPort {
+                frontend: Arc::clone(frontend),
+                since: now,
+                host_address: host_address.cloned(),
+            };
+            self.ports.insert(*change.key, retired);
         }
     }
 

@@ -173,7 +173,8 @@ fn a_peer_behind_a_router_is_reached_through_a_tunnel() {
     let router = Mac([2, 0, 0, 0, 0, 254]);
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
     for (learnt, mtu) in [(None, 1500), (Some(1400), 1400), (Some(9000), 1500), (Some(68), 1280)] {
-        let (gateway, mac) = (address(254), Some(router));
+        let gateway = address(254);
+        let mac = Some(router);
         let routed = Hop::Routed { gateway, interface: 2, mac, mtu: learnt };
         view.hops.insert(address(2), routed);
         assert_eq!(path_of(&view, "10.0.0.2:80"), ForwardingPath::Peer);
@@ -280,7 +281,8 @@ fn different_host_lists_have_different_digests() {
 #[test]
 fn every_peer_is_probed_and_tunnels_at_full_size() {
     let mut view = view(1, &[1, 2, 3], &[], true);
-    let (gateway, mac) = (address(254), Some(Mac([2, 0, 0, 0, 0, 254])));
+    let gateway = address(254);
+    let mac = Some(Mac([2, 0, 0, 0, 0, 254]));
     view.hops.insert(address(3), Hop::Routed { gateway, interface: 2, mac, mtu: Some(1400) });
     let paths = targets(&view, &plan(&view).dataplane).paths;
     assert!(paths[&address(2)].on_link && !paths[&address(3)].on_link);
@@ -324,7 +326,8 @@ fn a_single_node_has_no_probe_targets() {
 
 #[test]
 fn a_backend_on_no_peer_is_reached_by_translation() {
-    let (plain, router) = (Mac([2, 0, 0, 0, 0, 7]), Mac([2, 0, 0, 0, 0, 254]));
+    let plain = Mac([2, 0, 0, 0, 0, 7]);
+    let router = Mac([2, 0, 0, 0, 0, 254]);
     let routed = |mac| Hop::Routed { gateway: address(254), interface: 2, mac, mtu: None };
     let mut view = view(1, &[1, 2], &[(7, 80), (8, 80), (9, 80)], true);
     assert_eq!(
@@ -363,7 +366,8 @@ fn forwarding_settings_select_the_paths() {
     let at = |n| Mac([2, 0, 0, 0, 0, n]);
     let mut view = view(1, &[1, 2, 3], &[(1, 80), (2, 80), (3, 80), (7, 80)], true);
     // One peer is behind a router, one host has no agent.
-    let (gateway, mac) = (address(254), Some(at(254)));
+    let gateway = address(254);
+    let mac = Some(at(254));
     view.hops.insert(address(3), Hop::Routed { gateway, interface: 2, mac, mtu: None });
     view.hops.insert(address(7), Hop::Neighbour { mac: at(7), interface: 2 });
     for (word, expected) in [
@@ -779,7 +783,8 @@ fn only_the_reporter_clears_a_status_and_never_on_failover() {
 /// Host 1 of two, which owns a Service's VIP on eth1; the other one is on that link too.
 fn on_second_link(interface: VipInterface) -> (View, IpAddr) {
     let mut view = view(1, &[1, 2], &[(1, 80), (2, 80)], true);
-    let (vip, far) = (IpAddr::from([10, 1, 0, 9]), IpAddr::from([10, 1, 0, 2]));
+    let vip = IpAddr::from([10, 1, 0, 9]);
+    let far = IpAddr::from([10, 1, 0, 2]);
     let second = Link {
         index: 3,
         mac: Mac([2, 0, 0, 0, 1, 1]),

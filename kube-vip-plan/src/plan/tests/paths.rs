@@ -48,7 +48,8 @@ fn a_tunnel_on_the_link_is_accepted_only_on_request() {
 #[test]
 fn a_family_without_tunnel_endpoints_is_not_forwarded() {
     let view = with_paths(Paths { direct: Blocked, tunnel: Open, ..Paths::default() });
-    let (digest, peer) = (plan(&view).dataplane.digest, &view.config.remote_peers[0]);
+    let digest = plan(&view).dataplane.digest;
+    let peer = &view.config.remote_peers[0];
     assert_eq!(peers::unusable(&view, digest, peer, true), None);
     assert!(peers::unusable(&view, digest, peer, false).is_some());
 }

@@ -62,18 +62,19 @@ pub fn allocate(
 /// those of the other nodes.
 fn share(usable: &Blocks, held: &Blocks, taken: &Blocks, users: usize) -> Blocks {
     let reserve = usable.len() / RESERVE;
-    let target = ((usable.len() - reserve) / users).max(1);
+    let fair_share = ((usable.len() - reserve) / users).max(1);
 
     let free = &(usable - taken) - held;
-    let mut available = free.len().saturating_sub(reserve);
-    if held.is_disjoint(usable) {
-        // A node without blocks may draw on the reserve.
-        available = available.max(free.len().div_ceil(RESERVE));
+    let mut max_added = free.len().saturating_sub(reserve);
+    let has_no_blocks = held.is_disjoint(usable);
+    if has_no_blocks {
+        // Such a node may draw on the reserve.
+        max_added = max_added.max(free.len().div_ceil(RESERVE));
     }
 
     let kept = held.intersection(usable);
-    let added = free.iter().take(available);
-    kept.chain(added).take(target).copied().collect()
+    let added = free.iter().take(max_added);
+    kept.chain(added).take(fair_share).copied().collect()
 }
 
 #[cfg(test)]

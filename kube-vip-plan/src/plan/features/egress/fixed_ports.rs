@@ -74,23 +74,29 @@ pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPort
 /// also those in unclaimed ones.
 fn by_block(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts {
     let Some(claims) = &view.egress_ports.claims else { return FixedPorts::default() };
-    let own = &view.config.local_peer.id;
-    let holder = node_with_lowest_block(claims, vip);
-    let mut blocks = claims.get(own).map(|claim| claim.blocks(vip)).unwrap_or_default();
+    let own_id = &view.config.local_peer.id;
+    let holder_id = node_with_lowest_block(claims, vip);
+    let mut blocks = claims.get(own_id).map(|claim| claim.blocks(vip)).unwrap_or_default();
 
     // The eBPF programs tunnel whole blocks, with the TCP ports of Services and hosts in them.
-    let mut hops = desired.dataplane.nodes.values().filter_map(|node| node.hop(vip.is_ipv4()));
-    if holder == Some(own) && hops.all(|hop| hop.through != HopKind::Tunnel) {
+    if holder_id == Some(own_id) && !has_tunnelled_node(desired, vip) {
         let claimed: Blocks = claims.values().flat_map(|claim| claim.blocks(vip)).collect();
-        blocks.extend((0..=block(MAX_FIXED_PORT)).filter(|number| !claimed.contains(number)));
+        let unclaimed = (0..=block(MAX_FIXED_PORT)).filter(|number| !claimed.contains(number));
+        blocks.extend(unclaimed);
     }
 
-    let peer = view.config.remote_peers.iter().find(|peer| Some(&peer.id) == holder);
+    let remote_holder = view.config.remote_peers.iter().find(|peer| Some(&peer.id) == holder_id);
     FixedPorts {
         kept: ranges(&blocks, &desired.egress.relays[vip].open_ports),
-        holder: peer.and_then(|peer| relay::neighbour(view, peer, vip)),
+        holder: remote_holder.and_then(|peer| relay::neighbour(view, peer, vip)),
         listed: BTreeMap::new(),
     }
+}
+
+/// Whether any node is reached through a tunnel in the VIP's IP family.
+fn has_tunnelled_node(desired: &Desired, vip: &IpAddr) -> bool {
+    let mut hops = desired.dataplane.nodes.values().filter_map(|node| node.hop(vip.is_ipv4()));
+    hops.any(|hop| hop.through == HopKind::Tunnel)
 }
 
 fn node_with_lowest_block<'a>(
@@ -143,20 +149,22 @@ fn listed_port(view: &View, desired: &Desired, vip: IpAddr, port: u16) -> Option
     }
 
     let is_local = backend.node.as_deref() == Some(&view.config.local_peer.id);
-    if view.forwards.is_none() && balancer.forwarding != Forwarding::Bypass {
+    let is_balanced_by_ebpf = view.forwards.is_none() && balancer.forwarding != Forwarding::Bypass;
+    if is_balanced_by_ebpf {
         // Source ranges would apply to replies, and tunnels have their own use for the connection mark.
         let is_plain = balancer.source_ranges.is_none()
             && view.config.vips.get(&vip)?.announce != Announce::WireGuard
             && desired.dataplane.frontends.get(&address)?.delegated.is_none();
         return (is_local && is_plain).then_some(ListedPort::Balanced(backend.address));
     }
+
     if is_local {
         return Some(ListedPort::Tracked(backend.address));
     }
 
-    let (peer, _) =
-        relay::claimed(view, &vip).find(|(peer, _)| backend.node.as_deref() == Some(&peer.id))?;
-    relay::neighbour(view, peer, &vip).map(ListedPort::Relayed)
+    let mut claimants = relay::claimed(view, &vip).map(|(peer, _)| peer);
+    let backend_host = claimants.find(|peer| backend.node.as_deref() == Some(&peer.id))?;
+    relay::neighbour(view, backend_host, &vip).map(ListedPort::Relayed)
 }
 
 #[cfg(test)]

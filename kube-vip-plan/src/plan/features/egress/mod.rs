@@ -233,16 +233,18 @@ fn cluster_networks(view: &View) -> Vec<IpNet> {
     let config = &view.config;
     let mut networks = pod_networks(view);
 
-    // An owner's kernel drops packets that come from one of its own addresses.
-    let own_vips = config.egress.services.values().flat_map(|service| &service.vips);
-    networks
-        .extend(config.vips.addresses().take(MAX_VIPS).chain(own_vips).copied().map(IpNet::from));
+    // The egress VIPs are always included: an owner's kernel drops packets that come from one of its own addresses.
+    let egress_vips = config.egress.services.values().flat_map(|service| &service.vips);
+    let vips = config.vips.addresses().take(MAX_VIPS).chain(egress_vips);
+    networks.extend(vips.copied().map(IpNet::from));
 
     let configured = config.egress.settings.service_networks.as_ref();
     networks.extend(configured.unwrap_or(&view.egress_pods.networks.services));
 
-    let nodes = config.peers().map(|peer| &peer.addresses).chain(config.link_addresses.values());
-    networks.extend(nodes.flatten().chain(&config.egress.control_planes).copied().map(IpNet::from));
+    let peer_addresses = config.peers().flat_map(|peer| &peer.addresses);
+    let link_addresses = config.link_addresses.values().flatten();
+    let hosts = peer_addresses.chain(link_addresses).chain(&config.egress.control_planes);
+    networks.extend(hosts.copied().map(IpNet::from));
 
     IpNet::aggregate(&networks)
 }

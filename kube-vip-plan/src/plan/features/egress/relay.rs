@@ -72,7 +72,8 @@ fn add_portless(view: &View, vip: &IpAddr, tunnels: &mut [(String, Blocks)]) {
 
     let mut positions = Vec::new();
     for (node, claim) in claims {
-        if !claim.active.contains_key(vip) {
+        let has_pods = claim.active.contains_key(vip);
+        if !has_pods {
             continue;
         }
         // A node with Pods that needs no tunnel gets these packets instead.

@@ -40,11 +40,14 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
         allow_shared_discard_port(service, &mut served);
 
         let count = namespace_counts.entry(&name.namespace).or_default();
-        if *count >= MAX_PER_NAMESPACE || services.len() >= MAX_SERVICES {
+        let egress = if *count >= MAX_PER_NAMESPACE || services.len() >= MAX_SERVICES {
             served.troubles.push(limit_exceeded());
-        } else if let Some(mut egress) =
-            read(config, service, &mut served, is_strict, inputs.api_server)
-        {
+            None
+        } else {
+            parse_or_report(config, service, &mut served, is_strict, inputs.api_server)
+        };
+
+        if let Some(mut egress) = egress {
             egress.internal &= !settings.egress.forbids_internal;
             for vip in &egress.vips {
                 config.vips.update(vip, |record| record.egress = true);
@@ -88,7 +91,7 @@ fn limit_exceeded() -> ServiceCondition {
 /// Parses a Service's egress annotations, and records an error in `served`.
 ///
 /// A strict Service with an invalid annotation selects everything, and translates nothing.
-fn read(
+fn parse_or_report(
     config: &Config,
     service: &Service,
     served: &mut config::Service,

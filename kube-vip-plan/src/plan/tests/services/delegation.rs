@@ -146,7 +146,8 @@ fn a_bypassed_port_is_delegated_on_every_node() {
         if !owned {
             view.standings.remove(&port.0);
         }
-        let (known, mut desired) = (view.clone(), plan(&view));
+        let known = view.clone();
+        let mut desired = plan(&view);
         assert!(is_delegated(&view, port));
 
         serve(&mut view, port, &[2, 3]);
@@ -178,7 +179,8 @@ fn nftables_balances_a_port_only_while_the_proxy_would_use_a_dead_node() {
         assert_eq!(usable(&view), None);
     }
     for (nodes, expected) in [(&[1, 2][..], None), (&[3], None), (&[2, 3], Some(1))] {
-        let (before, mut desired) = (view.clone(), plan(&view));
+        let before = view.clone();
+        let mut desired = plan(&view);
         serve(&mut view, port, nodes);
         assert_eq!(usable(&view), expected, "{nodes:?}");
         let has_followed = follow(&before, &mut desired, &[(port, Arc::clone(&view.ports[&port]))]);

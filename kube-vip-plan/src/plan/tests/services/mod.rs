@@ -109,7 +109,8 @@ fn incremental_pod_updates_equal_a_full_plan() {
     ] {
         view.hops.insert(address(9), Hop::Neighbour { mac: Mac([9; 6]), interface: 2 });
         view.hops.insert([10, 1, 9, 1].into(), Hop::Neighbour { mac: Mac([9; 6]), interface: 2 });
-        let (known, before) = (view.clone(), desired.clone());
+        let known = view.clone();
+        let before = desired.clone();
         serve(&mut view, place, hosts);
         let changed = [(place, Arc::clone(&view.ports[&place]))];
         assert_eq!(follow(&known, &mut desired, &changed), is_all, "{hosts:?}");
@@ -185,7 +186,8 @@ fn a_vip_is_never_a_backend_in_either_order() {
             served.values().filter(|it| it.is_usable()).count()
         })
     };
-    let (known, desired) = (view.clone(), plan(&view));
+    let known = view.clone();
+    let desired = plan(&view);
     assert_eq!(usable(&desired), [2, 2]);
     Arc::make_mut(&mut view.config).vips.insert(vip, config::Vip::default());
     let after = replan(&view, Some(PreviousPlan { view: &known, desired: &desired }));
@@ -207,9 +209,11 @@ fn replanning_equals_a_full_plan_and_reuses_unchanged_parts() {
         let last = PreviousPlan { view: &before.0, desired: &before.1 };
         let now = replan(view, Some(last));
         assert_eq!(now, plan(view));
-        let (old, new) = (&before.1.dataplane, &now.dataplane);
+        let old = &before.1.dataplane;
+        let new = &now.dataplane;
         for key in [first, second] {
-            let (old, new) = (&old.frontends[&key], &new.frontends[&key]);
+            let old = &old.frontends[&key];
+            let new = &new.frontends[&key];
             assert_eq!(Arc::ptr_eq(old, new), old == new, "{key:?}");
         }
         let same = old.vips.ptr_eq(&new.vips);
@@ -328,7 +332,8 @@ enum Event {
 impl Event {
     fn happen(&self, view: &mut View, vip: IpAddr) {
         let at_vip = at(vip);
-        let (place, net) = ((vip, 80, config::Protocol::Tcp), ipnet::IpNet::from(vip));
+        let place = (vip, 80, config::Protocol::Tcp);
+        let net = ipnet::IpNet::from(vip);
         let config = Arc::make_mut(&mut view.config);
         let known = config.services.get(&at_vip.name).map(|it| config::Service::clone(it));
         match (self, known) {
@@ -490,7 +495,8 @@ proptest! {
         events in proptest::collection::vec((event(), 0u8..8), 1..40),
     ) {
         let mut view = with_addresses(5);
-        let (mut known, mut desired) = (view.clone(), plan(&view));
+        let mut known = view.clone();
+        let mut desired = plan(&view);
         for (event, number) in events {
             event.happen(&mut view, [10, 2, 0, number].into());
             if !matches!(event, Event::Pause) {
@@ -506,7 +512,8 @@ proptest! {
 #[test]
 fn replanning_one_of_ten_thousand_services_is_faster_than_a_full_plan() {
     let mut view = with_addresses(10_000);
-    let (mut known, mut desired) = (view.clone(), plan(&view));
+    let mut known = view.clone();
+    let mut desired = plan(&view);
     let mut times = Vec::new();
     for number in 0..=50 {
         let [old, new] = [[10, 2, 20, number], [10, 3, 0, number]].map(IpAddr::from);
@@ -527,7 +534,8 @@ fn replanning_one_of_ten_thousand_services_is_faster_than_a_full_plan() {
     times.sort_unstable();
     let started = std::time::Instant::now();
     assert_eq!(desired, plan(&view));
-    let (usual, all) = (times[times.len() / 2], started.elapsed());
+    let usual = times[times.len() / 2];
+    let all = started.elapsed();
     assert!(10 * usual < all, "{usual:?}, and all of them {all:?}");
 }
 
@@ -540,7 +548,8 @@ fn addresses_are_relisted_after_possible_foreign_changes() {
         events.iter().for_each(|(event, vip)| event.happen(&mut view, (*vip).into()));
         has_foreign_addresses(&PreviousPlan { view: &known, desired: &desired }, &view)
     };
-    let (held, other) = ([10, 2, 0, 7], [10, 3, 0, 0]);
+    let held = [10, 2, 0, 7];
+    let other = [10, 3, 0, 0];
     assert!(!is_foreign(&[]));
     assert!(!is_foreign(&[(Event::Comes, other), (Event::Goes, held)]));
     assert!(!is_foreign(&[(Event::Held, held), (Event::Held, held)]), "it has only moved");
