@@ -115,20 +115,21 @@ impl History {
         if position >= LAST {
             return None;
         }
+
         let [a, b, c, d] = self.0;
         // Packs the rank distance and the node index into one number, to reduce verifier states.
         // The minimum is then the nearest host after this one in the cyclic order.
-        let mut next = u64::MAX;
+        let mut nearest = u64::MAX;
         for node in [current, a, b, c, d] {
             if node != 0
                 && node != THIS_NODE
                 && let Some(rank) = rank(node)
             {
                 let distance = rank.wrapping_sub(own_rank) & 0xffff;
-                next = next.min(u64::from(distance) << 16 | u64::from(node));
+                nearest = nearest.min(u64::from(distance) << 16 | u64::from(node));
             }
         }
-        (next != u64::MAX).then_some((next as u16, position + 1))
+        (nearest != u64::MAX).then_some((nearest as u16, position + 1))
     }
 }
 
@@ -167,12 +168,14 @@ impl PreviousSlot {
         if self == (Self { node, ..Self::default() }) {
             return Past::NONE;
         }
+
         let history = self.history.after(self.node, node, kept);
         // Connections can outlive the history. Peers forward reported strays to this host, which must not forward
         // them again.
-        let was_here = self.was_here || self.node != node && is_hop(self.node);
+        let had_local_flows = self.was_here || self.node != node && is_hop(self.node);
         // The flag is cleared once the slot maps to this host again.
-        let was_here = history.names(THIS_NODE) || was_here && node != THIS_NODE;
+        let was_here = history.names(THIS_NODE) || had_local_flows && node != THIS_NODE;
+
         if history != History::default() || was_here {
             *slot = slot.with_history(was_here);
         }

@@ -70,12 +70,14 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     if max_weight == 0 {
         return;
     }
+
     for candidate in candidates.iter_mut() {
         candidate.credit = 0;
     }
+
     let size = slots.len() as u32;
     let mut free_count = slots.len();
-    let mut last_free = [0; DIRECT_SEARCH_SLOTS];
+    let mut free_slots = [0; DIRECT_SEARCH_SLOTS];
     loop {
         for (index, candidate) in candidates.iter_mut().enumerate() {
             // The heaviest takes a slot in each round, the others in proportion.
@@ -84,6 +86,8 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
                 continue;
             }
             candidate.credit -= max_weight;
+
+            // Take the first free slot in the permutation of this candidate.
             let Candidate { mut offset, skip, .. } = *candidate;
             if free_count > DIRECT_SEARCH_SLOTS {
                 // The permutation visits every slot, so this ends while one is free.
@@ -91,10 +95,11 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
                     offset = step(offset, skip, size);
                 }
             } else {
-                offset = take_first(&mut last_free[..free_count], offset, skip, size);
+                offset = take_first(&mut free_slots[..free_count], offset, skip, size);
             }
             slots[offset as usize] = index as u16;
             candidate.offset = step(offset, skip, size);
+
             free_count -= 1;
             if free_count == 0 {
                 return;
@@ -102,7 +107,7 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
             if free_count == DIRECT_SEARCH_SLOTS {
                 // From here on, candidates choose from this list of the free slots.
                 let empty = (0..size).filter(|slot| slots[*slot as usize] == NO_MEMBER);
-                last_free.iter_mut().zip(empty).for_each(|(entry, slot)| *entry = slot);
+                free_slots.iter_mut().zip(empty).for_each(|(entry, slot)| *entry = slot);
             }
         }
     }

@@ -59,20 +59,22 @@ impl PooledTable {
     pub fn new(slots: &[Slot], locals: &[Slot], pasts: &[Past], changed: u32) -> Option<Self> {
         let mut table = Self { changed, local_count: locals.len() as u32, ..Self::default() };
         table.locals.get_mut(..locals.len())?.copy_from_slice(locals);
-        // The last position of an entry by its hash, which saves most searches.
+
+        // `hints` has the position of the latest entry with each hash, which saves most searches.
         let (mut entry_count, mut hints) = (0, [0_u8; 256]);
         for (slot_number, index) in table.indices.get_mut(..slots.len())?.iter_mut().enumerate() {
             let entry = Entry {
                 slot: slots[slot_number],
                 past: pasts.get(slot_number).copied().unwrap_or(Past::NONE),
             };
+
             let hash = entry.slot.backend() as usize + 37 * usize::from(entry.past.nodes[0]);
             let hint = &mut hints[hash % 256];
             if table.entries[..entry_count].get(usize::from(*hint)) != Some(&entry) {
                 // Find the entry, or append it.
                 let position = table.entries[..entry_count]
                     .iter()
-                    .position(|it| *it == entry)
+                    .position(|stored| *stored == entry)
                     .unwrap_or(entry_count);
                 *table.entries.get_mut(position)? = entry;
                 entry_count = entry_count.max(position + 1);

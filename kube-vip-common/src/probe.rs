@@ -132,7 +132,16 @@ impl Message {
     /// Decodes a message; `None` if the magic, protocol version or kind is unknown.
     #[inline(always)]
     pub const fn read(words: [[u8; 4]; WORDS]) -> Option<Self> {
-        let [magic, [protocol, kind, h0, h1], a, b, c, d, age, [major, minor, patch, _]] = words;
+        let [
+            magic,
+            [protocol, kind, h0, h1],
+            nonce_high,
+            nonce_low,
+            digest_high,
+            digest_low,
+            age,
+            [major, minor, patch, _],
+        ] = words;
         if u32::from_ne_bytes(magic) != u32::from_ne_bytes(MAGIC) || protocol != PROTOCOL {
             return None;
         }
@@ -142,8 +151,8 @@ impl Message {
         Some(Self {
             kind,
             hash: u16::from_be_bytes([h0, h1]),
-            nonce: long(a, b),
-            digest: long(c, d),
+            nonce: long(nonce_high, nonce_low),
+            digest: long(digest_high, digest_low),
             age: u32::from_be_bytes(age),
             version: [major, minor, patch],
         })

@@ -295,15 +295,18 @@ impl Geometry {
         let header =
             Header { slots: slot_count, locals: local_count, histories, changed, pad: [0; 12] };
         lines[0] = Line { header };
+
+        // The header is followed by the slots, the local backends and the histories.
         let (slot_lines, rest) = lines[1..].split_at_mut(self.locals_start() as usize - 1);
         let (local_lines, past_lines) =
             rest.split_at_mut((self.histories_start() - self.locals_start()) as usize);
         write_slots(slot_lines, slots);
         write_slots(local_lines, locals);
+
         for (line, chunk) in past_lines.iter_mut().zip(pasts.chunks(SLOTS_PER_LINE as usize)) {
-            let mut pasts = [Past::NONE; SLOTS_PER_LINE as usize];
-            pasts[..chunk.len()].copy_from_slice(chunk);
-            *line = Line { pasts };
+            let mut padded = [Past::NONE; SLOTS_PER_LINE as usize];
+            padded[..chunk.len()].copy_from_slice(chunk);
+            *line = Line { pasts: padded };
         }
     }
 }

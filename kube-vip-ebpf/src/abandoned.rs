@@ -62,27 +62,30 @@ fn flags() -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn abandoned() -> u32 {
-    check().into()
+    update_agent_state().into()
 }
 
 /// Returns the state of the agent, such as [`AGENT_RUNNING`]. Once the agent has timed out, this also sets
 /// [`UNATTENDED`], and after `abandoned_after` it stops balancing.
 #[inline(always)]
-fn check() -> u8 {
+fn update_agent_state() -> u8 {
     let age = heartbeat_age();
     let Some(settings) = SETTINGS.get_ptr_mut(0) else {
         return AGENT_RUNNING;
     };
     // SAFETY: the element stays allocated. Only a returning agent writes it concurrently, and does so repeatedly.
     let settings = unsafe { &mut *settings };
+
     let is_vacated = settings.flags & VACATED != 0;
     if age < AGENT_TIMEOUT_SECONDS {
         return if is_vacated { ADDRESSES_GONE } else { AGENT_RUNNING };
     }
+
     if settings.abandoned_after != 0 && age >= settings.abandoned_after {
         stop_balancing();
         return ABANDONED;
     }
+
     if settings.flags & UNATTENDED == 0 {
         settings.flags |= UNATTENDED;
     }
@@ -166,8 +169,10 @@ pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSour
     if claim_source == ClaimSource::Agent && flags() & VACATED == 0 {
         return owned;
     }
+
     match abandoned() as u8 {
         AGENT_RUNNING => owned,
+        // Anyone may claim a VIP that is already ceded, and the kernel may claim one that this host still owns.
         AGENT_DEAD | ADDRESSES_GONE
             if vip.flags & CEDED != 0 || claim_source == ClaimSource::Kernel && owned =>
         {

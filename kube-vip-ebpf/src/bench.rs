@@ -77,10 +77,11 @@ fn restore(frame: Packet<'_, impl Hook>, client: Client, number: Option<u32>) ->
 fn restore_headers<const TUNNEL: bool>(
     mut frame: Packet<'_, impl Hook>,
     client: Client,
-    number: Option<u32>,
+    frame_number: Option<u32>,
 ) -> Option<()> {
     /// Any odd stride visits all flows. This one scatters them, so that flow records are not read in memory order.
     const STRIDE: u32 = 0x9e37_79b1;
+
     let original = ORIGINAL.get(0)?;
     let mut cursor = Cursor::new(&mut frame);
     *cursor.take()? = original.ethernet;
@@ -89,6 +90,7 @@ fn restore_headers<const TUNNEL: bool>(
         *cursor.take()? = original.arp;
         return Some(());
     }
+
     if TUNNEL && original.tunnelled != 0 {
         if original.family == 4 {
             *cursor.take()? = original.outer4;
@@ -96,8 +98,9 @@ fn restore_headers<const TUNNEL: bool>(
             *cursor.take()? = original.outer6;
         }
     }
+
     // Flow bits beyond the port's sixteen go into the last byte of the address.
-    let address = if original.family == 4 {
+    let client_byte = if original.family == 4 {
         let ip = cursor.take::<Ipv4Hdr>()?;
         *ip = original.v4;
         match client {
@@ -112,17 +115,19 @@ fn restore_headers<const TUNNEL: bool>(
             Client::Destination => &mut ip.dst_addr[15],
         }
     };
+
     let tcp = cursor.take::<TcpHdr>()?;
-    let count = number.unwrap_or_else(|| u32::from_ne_bytes(tcp.seq).wrapping_add(1));
+    let count = frame_number.unwrap_or_else(|| u32::from_ne_bytes(tcp.seq).wrapping_add(1));
     *tcp = original.tcp;
     // Numbered frames may be UDP, whose length and checksum are at this offset.
-    if number.is_none() {
+    if frame_number.is_none() {
         tcp.seq = count.to_ne_bytes();
         // Acknowledges the corresponding packet of the opposite direction.
         tcp.ack_seq = u32::from_be_bytes(tcp.seq).wrapping_add(1).to_be_bytes();
     }
+
     let flow = count.wrapping_mul(STRIDE) & original.mask;
-    *address ^= (flow >> 16) as u8;
+    *client_byte ^= (flow >> 16) as u8;
     let port = match client {
         Client::Source => &mut tcp.source,
         Client::Destination => &mut tcp.dest,

@@ -23,11 +23,15 @@ pub(crate) fn spend_confirmed(group: Group) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn spend_budget(group: u32, event: u32) -> u32 {
-    let Some(&budget) = BUDGETS.get(group).filter(|it| it.is_limited == event) else { return 1 };
+    let Some(&budget) = BUDGETS.get(group).filter(|entry| entry.is_limited == event) else {
+        return 1;
+    };
     let Some(flows) = NEW_FLOWS.get_ptr_mut(group) else { return 1 };
     // SAFETY: the element stays allocated. A race between CPUs loses an increment or repeats a notification.
     let flows = unsafe { &mut *flows };
+
     if flows.beyond(budget.threshold).is_some() {
+        // The agent is woken once for each threshold.
         if flows.notified_threshold != budget.threshold {
             (flows.notified, flows.notified_threshold) = (boot_time(), budget.threshold);
             if group == Group::Flows4 as u32 {
@@ -42,6 +46,7 @@ extern "C" fn spend_budget(group: u32, event: u32) -> u32 {
             return (boot_time().saturating_sub(flows.notified) > GROWTH_TIMEOUT).into();
         }
     }
+
     flows.count = flows.count.wrapping_add(1);
     1
 }

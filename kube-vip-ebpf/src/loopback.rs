@@ -27,10 +27,13 @@ pub(crate) fn turn(ctx: &TcContext) -> Action {
     if unsafe { (&raw const (*skb).priority).read_volatile() } != AGENT_PRIORITY {
         return Action::Next;
     }
-    let is_v4 = ctx.load::<u8>(size_of::<EthHdr>()).is_ok_and(|first| first >> 4 == 4);
+
+    // Replace the agent's EtherType with that of the IP version in the payload.
+    let is_v4 = ctx.load::<u8>(size_of::<EthHdr>()).is_ok_and(|first_byte| first_byte >> 4 == 4);
     let ether_type = if is_v4 { ethertype::IPV4 } else { ethertype::IPV6 };
     // A failure shows up as a packet that does not arrive.
     let _ = ctx.store(offset_of!(EthHdr, ether_type), &ether_type, 0);
+
     // SAFETY: TC may write this field, and no reference into the frame is held.
     unsafe {
         (&raw mut (*skb).tc_index).write_volatile(INDEX);

@@ -80,7 +80,7 @@ pub fn flow_tuple<F: Family>(client: F::Bytes, ports: Ports, vip: &F::Endpoint) 
 #[inline(always)]
 pub fn confirm<F: Family>(
     flow: &F::Tuple,
-    backend: &mut F::Endpoint,
+    endpoint: &mut F::Endpoint,
     reply: &F::Tuple,
     origin: Option<&F::Endpoint>,
 ) -> bool {
@@ -91,14 +91,18 @@ pub fn confirm<F: Family>(
         *origin.flags() &= !ANSWERED;
         F::replies().insert(reply, origin, 0).is_ok()
     });
-    *backend.stamp() = now;
-    let backend = &*backend;
-    if F::flows().insert(flow, backend, 0).is_err() || !has_reply_record {
+
+    *endpoint.stamp() = now;
+    let endpoint = &*endpoint;
+    if F::flows().insert(flow, endpoint, 0).is_err() || !has_reply_record {
         return false;
     }
+
     if origin.is_some_and(|origin| origin.marks() & ANSWERED != 0) {
-        handshake::count(F::parts(backend).2, handshake::COMPLETED);
+        handshake::count(F::parts(endpoint).2, handshake::COMPLETED);
     }
+
+    // The client's half-open record is either in the flow cache or in the table.
     if !flow_cache::remove_handshake::<F>(flow) {
         let _ = F::half().remove(flow);
     }
@@ -131,15 +135,18 @@ pub(crate) fn replicate<F: Family>(flow: &F::Tuple) {
     clippy::needless_borrows_for_generic_args,
     reason = "a copy would cause misaligned stack access, which the verifier rejects"
 )]
+/// Records both directions of a flow to a local backend as established, without a handshake. `None` if the backend is
+/// unknown, another flow has the reply tuple, or an insert fails.
 #[inline(always)]
-pub fn insert_established<F: Family>(flow: &F::Tuple, id: u32) -> Option<F::Endpoint> {
+pub fn insert_established<F: Family>(flow: &F::Tuple, backend_id: u32) -> Option<F::Endpoint> {
     let (client, vip, ports) = F::tuple_parts(flow);
-    let backend = BACKENDS.get(id)?;
-    let endpoint = match netfilter::label_for::<F>(flow, id) {
-        0 => F::endpoint(F::bytes(&backend.address), backend.port, id),
-        label => netfilter::endpoint::<F>(flow, id, label),
+    let backend = BACKENDS.get(backend_id)?;
+    let endpoint = match netfilter::label_for::<F>(flow, backend_id) {
+        0 => F::endpoint(F::bytes(&backend.address), backend.port, backend_id),
+        label => netfilter::endpoint::<F>(flow, backend_id, label),
     };
-    let origin = F::endpoint(vip, ports.destination, id);
+
+    let origin = F::endpoint(vip, ports.destination, backend_id);
     let reply = reply_tuple::<F>(client, ports, &endpoint);
     F::replies().insert(&reply, &origin, maps::NO_EXIST).ok()?;
     F::flows().insert(flow, &endpoint, 0).ok()?;
@@ -168,10 +175,10 @@ pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, done: u16) {
     flow_cache::remove_connection::<F>(flow);
 }
 
-/// Applies a segment's FIN, RST and ACK bits to a flow record, and restarts its idle count. `done` has the flags that
-/// the sender's FIN sets.
+/// Applies a segment's FIN, RST and ACK bits to a flow record, and restarts its idle count. `fin_flags` has the flags
+/// that the sender's FIN sets.
 #[inline(always)]
-pub fn apply_close(record: &mut impl Record, flag_bits: u32, done: u16, now: u32) {
+pub fn apply_close(record: &mut impl Record, flag_bits: u32, fin_flags: u16, now: u32) {
     let mut flags = record.marks() & !(UNACKNOWLEDGED | IDLE_STEPS);
     if flag_bits & RST_BIT != 0 {
         flags |= RESET;
@@ -180,8 +187,9 @@ pub fn apply_close(record: &mut impl Record, flag_bits: u32, done: u16, now: u32
         flags &= !RESET;
     }
     if flag_bits & FIN_BIT != 0 {
-        flags |= done;
+        flags |= fin_flags;
     }
+
     *record.flags() = flags;
     // While the connection is open, `stamp` holds its start time.
     if is_over(flags) {

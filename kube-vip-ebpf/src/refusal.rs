@@ -35,17 +35,18 @@ pub(crate) fn withhold(frontend: [u64; 3], backend: u32, acknowledgement: u32) -
 }
 
 /// Returns 1 if the reset must be dropped, which is when the client's retry could reach another backend and this SYN
-/// was not refused before. As a global function it is verified only once.
+/// was not refused before. The first three arguments are the frontend's key. As a global function it is verified only
+/// once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn withhold_refusal(
-    high: u64,
-    low: u64,
-    rest: u64,
+    key_high: u64,
+    key_low: u64,
+    key_port: u64,
     backend: u32,
     acknowledgement: u32,
 ) -> u32 {
-    if backend == NO_BACKEND || !can_retry([high, low, rest]) || !has_agent() {
+    if backend == NO_BACKEND || !can_retry([key_high, key_low, key_port]) || !has_agent() {
         return 0;
     }
 
@@ -55,11 +56,11 @@ extern "C" fn withhold_refusal(
 
     // A retransmitted SYN has the same sequence number, which the reset acknowledges.
     let fingerprint = acknowledgement.wrapping_add(backend);
-    let last = &mut withheld.fingerprints[fingerprint as usize % FINGERPRINTS];
-    if *last == fingerprint {
+    let last_fingerprint = &mut withheld.fingerprints[fingerprint as usize % FINGERPRINTS];
+    if *last_fingerprint == fingerprint {
         return 0;
     }
-    *last = fingerprint;
+    *last_fingerprint = fingerprint;
 
     handshake::count(backend, handshake::WITHHELD);
     notify(&mut withheld.event);

@@ -75,15 +75,18 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
     } else {
         device::mirror(&ctx);
     }
+
     if side_device::exists() && !side_device::admit(&ctx) {
         return SKIP;
     }
+
     if device::lacks_ethernet(&ctx) {
         if add_ethernet(&mut ctx).is_none() {
             return SKIP;
         }
         tc.note_added_ethernet();
     }
+
     if tc.linear() < tc.received() && !has_linear_headers(&ctx) {
         Packet::tc(&mut ctx).pull(MAX_HEADERS);
     }
@@ -158,6 +161,7 @@ fn add_ethernet(ctx: &mut TcContext) -> Option<()> {
     if !bit.is_set(FILTER.get(ADDRESSES)?) {
         return None;
     }
+
     // SAFETY: the context is the program's own; `&mut` ends every borrow of the frame.
     if unsafe { bpf_skb_change_head(ctx.skb.skb, size_of::<EthHdr>() as u32, 0) } != 0 {
         return None;

@@ -31,6 +31,7 @@ pub(crate) fn accept(ctx: &mut TcContext) -> Option<bool> {
         }
         _ => return None,
     };
+
     let vip = maps::vip(&address).filter(|vip| vip.flags & VIRTUAL_MAC != 0)?;
     if !is_destination(ctx, maps::vip_mac(&address, tc.ifindex())?) {
         return None;
@@ -38,20 +39,22 @@ pub(crate) fn accept(ctx: &mut TcContext) -> Option<bool> {
     if !ownership::owned(vip) {
         return Some(false);
     }
+
     // Replace the destination MAC address, which is the first six bytes of this word.
-    let head = ctx.load::<u64>(0).ok()? & !number([0xff; 6]) | number(maps::own_mac(tc.ifindex())?);
+    let head =
+        ctx.load::<u64>(0).ok()? & !mac_bits([0xff; 6]) | mac_bits(maps::own_mac(tc.ifindex())?);
     ctx.store(0, &head, 0).ok()?;
     Some(tc.set_for_host())
 }
 
 #[inline(always)]
 pub(crate) fn is_destination(ctx: &TcContext, mac: [u8; 6]) -> bool {
-    let mac = number(mac);
-    ctx.load::<u64>(0).is_ok_and(|head| head & number([0xff; 6]) == mac)
+    let mac = mac_bits(mac);
+    ctx.load::<u64>(0).is_ok_and(|head| head & mac_bits([0xff; 6]) == mac)
 }
 
 /// The first six bytes of a word. The verifier refuses misaligned access to six bytes on the stack.
 #[inline(always)]
-fn number([a, b, c, d, e, f]: [u8; 6]) -> u64 {
+fn mac_bits([a, b, c, d, e, f]: [u8; 6]) -> u64 {
     u64::from_ne_bytes([a, b, c, d, e, f, 0, 0])
 }

@@ -57,11 +57,13 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     if !FILTER.get(TRANSPORT).is_some_and(|filter| bit.is_set(filter)) {
         return Verdict::Proceed;
     }
+
     let protocol = match call.protocol() {
         TCP => protocol::TCP,
         UDP => protocol::UDP,
         _ => return Verdict::Proceed,
     };
+
     let [high, low] = vip.address;
     let ports = Ports { source: 0, destination: vip.port, protocol };
     let Some(frontend) = maps::frontend([high, low, ports.frontend_word()]) else {
@@ -77,11 +79,13 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     if !abandoned::redirects_sockets(frontend.flags & HOST_ADDRESS != 0) {
         return Verdict::Proceed;
     }
+
     let Some(client) = Client::of(call) else {
         return Verdict::Proceed;
     };
+
     let cookie = call.cookie();
-    let earlier = if keeps_backend { known(cookie, vip, protocol) } else { None };
+    let earlier = if keeps_backend { earlier_backend(cookie, vip, protocol) } else { None };
     // A socket from before the service proxy appeared keeps its backend. If connected, it accepts no other's replies.
     if earlier.is_none() && is_left_to_proxy(frontend, client, protocol) {
         return Verdict::Proceed;
@@ -89,6 +93,7 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     if frontend.flags & RESTRICTED != 0 && earlier.is_none() && !client.may_use(frontend.id, vip) {
         return excluded(client);
     }
+
     let Some(chosen) = earlier.or_else(|| choose(frontend, client, vip)) else {
         if frontend.flags & HOST_ADDRESS != 0 {
             // A local process may listen on this port.
@@ -98,6 +103,7 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
         helpers::connection_refused();
         return Verdict::Refuse;
     };
+
     if earlier.is_none() {
         // The result is ignored: the call is redirected even if its record evicts another.
         budget::spend(Group::Clients);
@@ -105,6 +111,7 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     if !remember(cookie, vip, chosen, protocol, earlier.is_some()) {
         count::call(Reason::ClientUnrecorded);
     }
+
     N::set(call, chosen.name);
     count::call(Reason::ClientBalanced);
     Verdict::Proceed
@@ -134,7 +141,7 @@ fn excluded(client: Client) -> Verdict {
 
 /// The backend that earlier datagrams went to, if it is still in service.
 #[inline(always)]
-fn known(cookie: u64, vip: SocketAddress, protocol: u8) -> Option<Selected> {
+fn earlier_backend(cookie: u64, vip: SocketAddress, protocol: u8) -> Option<Selected> {
     let end = maps::endpoint(&CLIENTS_REF, &key(cookie, vip, protocol, TO_BACKEND))?;
     let Backend { address, port, flags, .. } = *BACKENDS.get(end.backend)?;
     let name = SocketAddress::new(&address, port);
@@ -152,6 +159,7 @@ fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Sele
     } else {
         client.hash(frontend.seed, vip)
     };
+
     let slot = match client.address(vip) {
         Some(address) if frontend.flags & CLIENT_AFFINITY != 0 => {
             maps::affinity(address, frontend.id, pick::slot(frontend, hash))
@@ -161,34 +169,37 @@ fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Sele
     if !slot.is_some() {
         return None;
     }
+
     let backend = BACKENDS.get(slot.backend())?;
     Some(Selected { name: SocketAddress::new(&backend.address, backend.port), id: slot.backend() })
 }
 
-/// Records the redirect in `CLIENTS`: from the backend to the VIP, and for UDP also the other way unless that
-/// `is_known`. Returns false if an insert fails.
+/// Records the redirect in `CLIENTS`: a reverse entry from the backend to the VIP, and for UDP a forward entry
+/// unless the socket already has one. Returns false if an insert fails.
 #[inline(always)]
 fn remember(
     cookie: u64,
     vip: SocketAddress,
     chosen: Selected,
     protocol: u8,
-    is_known: bool,
+    has_forward_entry: bool,
 ) -> bool {
-    let end = |name: SocketAddress| ClientEnd {
+    let entry_for = |name: SocketAddress| ClientEnd {
         address: name.to_address(),
         port: name.port,
         pad: 0,
         backend: chosen.id,
     };
+
     let reverse_key = key(cookie, chosen.name, protocol, TO_VIP);
-    let is_vip = |old: ClientEnd| SocketAddress::new(&old.address, old.port) == vip;
+    let points_to_vip = |old: ClientEnd| SocketAddress::new(&old.address, old.port) == vip;
     // The lookup refreshes the reverse entry, so that the LRU does not evict it before the forward entry.
-    let has_reverse = maps::endpoint(&CLIENTS_REF, &reverse_key).is_some_and(is_vip);
-    let has_reverse = has_reverse || CLIENTS_REF.insert(reverse_key, end(vip), 0).is_ok();
-    if is_known || protocol != protocol::UDP {
+    let has_reverse = maps::endpoint(&CLIENTS_REF, &reverse_key).is_some_and(points_to_vip);
+    let has_reverse = has_reverse || CLIENTS_REF.insert(reverse_key, entry_for(vip), 0).is_ok();
+    if has_forward_entry || protocol != protocol::UDP {
         return has_reverse;
     }
+
     let forward_key = key(cookie, vip, protocol, TO_BACKEND);
-    CLIENTS_REF.insert(forward_key, end(chosen.name), 0).is_ok() && has_reverse
+    CLIENTS_REF.insert(forward_key, entry_for(chosen.name), 0).is_ok() && has_reverse
 }

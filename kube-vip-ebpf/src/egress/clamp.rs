@@ -44,41 +44,45 @@ fn stage<F: Family>(ctx: TcContext) -> i64 {
 #[inline(always)]
 fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
     let max_mss = limit::<F>(SETTINGS.get(0)?);
+
     let mut cursor = Cursor::read(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     if F::plain(ip, &mut cursor) != Some(protocol::TCP) {
         return None;
     }
+
     let tcp_start = cursor.offset(ctx);
     let header_length = usize::from(cursor.take::<TcpHdr>()?.doff()) * 4;
-    let (mut at, end) = (tcp_start + size_of::<TcpHdr>(), tcp_start + header_length);
+    let (mut option_start, header_end) =
+        (tcp_start + size_of::<TcpHdr>(), tcp_start + header_length);
     for _ in 0..MAX_OPTIONS {
         // An MSS option takes four bytes.
-        if at + 4 > end {
+        if option_start + 4 > header_end {
             return None;
         }
-        let [kind, length, high, low] = ctx.load::<[u8; 4]>(at).ok()?;
+
+        let [kind, length, high, low] = ctx.load::<[u8; 4]>(option_start).ok()?;
         match kind {
             END => return None,
-            NOP => at += 1,
+            NOP => option_start += 1,
             MSS => {
                 let advertised = u16::from_be_bytes([high, low]);
                 if advertised <= max_mss {
                     return None;
                 }
                 // At an odd offset the value straddles two checksum words, so its bytes are swapped.
-                let [old, new] = if (at - tcp_start) & 1 == 0 {
+                let [old, new] = if (option_start - tcp_start) & 1 == 0 {
                     [advertised, max_mss]
                 } else {
                     [advertised.swap_bytes(), max_mss.swap_bytes()]
                 };
                 helpers::replace_port(ctx, tcp_start + CHECK, old, new, false).ok()?;
-                ctx.store(at + 2, &max_mss.to_be_bytes(), 0).ok()?;
+                ctx.store(option_start + 2, &max_mss.to_be_bytes(), 0).ok()?;
                 return Some(1);
             }
             _ if length < 2 => return None,
-            _ => at += usize::from(length),
+            _ => option_start += usize::from(length),
         }
     }
     None

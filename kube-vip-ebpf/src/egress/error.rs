@@ -56,23 +56,27 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
     if F::payload(ctx, ip, &mut cursor) != Payload::Protocol(F::ICMP) {
         return None;
     }
+
     let message = cursor.offset(ctx);
     let [[kind, code, ..], _] = *cursor.take::<[Word; 2]>()?;
     if !F::is_error(kind) {
         return None;
     }
+
     let quoted = cursor.offset(ctx);
     let quoted_ip = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, quoted_ip, &mut cursor).protocol()?;
     if !matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
         return None;
     }
+
     let head = cursor.offset(ctx);
     let [[s0, s1, d0, d1], [_, _, c0, c1]] = *cursor.take::<[Word; 2]>()?;
     // Bytes beyond the IP length are not covered by the checksum.
     if (cursor.offset(ctx) - network) as u64 > F::length(ip).into() {
         return None;
     }
+
     let (client, backend) = (F::source(quoted_ip), F::destination(quoted_ip));
     // Ports in the reply direction.
     let ports = Ports {
@@ -84,15 +88,17 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
     if !FILTER.get(BACKENDS).is_some_and(is_backend) {
         return None;
     }
+
     let reply = F::tuple(backend, client, ports);
     let origin = record::reply::<F>(&reply).or_else(|| record::half::<F>(&reply))?;
-    let (vip, port, id) = F::parts(&origin);
+    let (vip, port, backend_id) = F::parts(&origin);
     if handshake::is_unreachable::<F>([kind, code]) {
-        handshake::count(id, handshake::REFUSED);
+        handshake::count(backend_id, handshake::REFUSED);
     }
+
     let client_port = match origin.substitute_port() {
         0 => ports.destination,
-        changed => changed,
+        original => original,
     };
     let check = if protocol == protocol::UDP { u16::from_ne_bytes([c0, c1]) } else { 0 };
     Some(Change {
@@ -119,6 +125,7 @@ fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
     let ((backend, backend_port), (vip, vip_port)) = (change.backend, change.vip);
     let (substitute_port, client_port) = change.client;
     let icmp_check = message + CHECK;
+
     if substitute_port != client_port {
         helpers::replace_port(ctx, icmp_check, substitute_port, client_port, false)?;
         ctx.store(head, &client_port.to_be_bytes(), 0)?;
@@ -127,6 +134,7 @@ fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
         helpers::replace_port(ctx, icmp_check, backend_port, vip_port, false)?;
         ctx.store(head + QUOTED_PORT, &vip_port.to_be_bytes(), 0)?;
     }
+
     // A quoted UDP checksum covers the address and the ports too.
     if check != 0 {
         let sum = F::change(backend, vip)
@@ -138,6 +146,8 @@ fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
         ctx.l4_csum_replace(icmp_check, check.into(), new_check.into(), TWO_BYTES)?;
         ctx.store(head + QUOTED_CHECK, &new_check.to_ne_bytes(), 0)?;
     }
+
+    // The VIP replaces the quoted destination, and then the source of the error itself.
     F::replace_in_error(ctx, icmp_check, backend, vip)?;
     F::replace_destination(ctx, quoted, backend, vip)?;
     F::replace_in_error(ctx, icmp_check, sender, vip)?;

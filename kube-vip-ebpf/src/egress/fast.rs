@@ -34,6 +34,7 @@ fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) 
     if !plain::is_plain::<F>(ip) {
         return decline();
     }
+
     let filter = FILTER.get(BACKENDS)?;
     // The packet is not from a local backend.
     if !F::bit(F::source(ip)).with_port(ports::<F>(ip, transport).source).is_set(filter) {
@@ -45,6 +46,7 @@ fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) 
     if transport[FLAGS] & (SYN | FIN | RST) != 0 && !is_udp::<F>(ip) {
         return decline();
     }
+
     let reply = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
     let Some(origin) = maps::inlined(F::replies(), &reply) else {
         // The replies of half-open flows need the general path. Other packets belong to no balanced flow.
@@ -54,6 +56,7 @@ fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) 
     if origin.substitute_port() != 0 || is_udp::<F>(ip) && origin.seen() != maps::clock() {
         return decline();
     }
+
     let is_rewritten = match F::IS_V4 {
         true => rewrite::<F>(ctx, ip, transport, origin).is_ok(),
         false => rewrite_outlined::<F>(reborrow(ctx), ip, transport, origin),
@@ -62,6 +65,7 @@ fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) 
         count::reason(Reason::ReplyFailed);
         return Some(Action::Drop);
     }
+
     count::replied(F::parts(origin).2, helpers::segments(ctx), ctx.len().into());
     Some(Action::Next)
 }
@@ -86,28 +90,37 @@ fn rewrite<F: Family>(
     transport: &plain::Transport,
     origin: &F::Endpoint,
 ) -> Result<(), i64> {
-    let (old_ports, is_udp, (vip, port, _)) =
+    let (old_ports, is_udp, (vip, vip_port, _)) =
         (ports::<F>(ip, transport), is_udp::<F>(ip), F::parts(origin));
     let change = ChecksumChange {
         addresses: F::change(F::source(ip), vip),
-        ports: Sum::default().remove(old_ports.source.to_be().into()).add(port.to_be().into()),
+        ports: Sum::default().remove(old_ports.source.to_be().into()).add(vip_port.to_be().into()),
         is_udp,
         may_be_partial: true,
     };
+
     // The transport header in pieces of four bytes, and in pieces of two.
-    let (words, pairs) = (transport.as_chunks().0, transport.as_chunks().0);
+    let (words, half_words) = (transport.as_chunks().0, transport.as_chunks().0);
     let mut words: [u32; 5] = core::array::from_fn(|index| u32::from_ne_bytes(words[index]));
     let join = |first, second| quarters(u16::from_ne_bytes(first), u16::from_ne_bytes(second));
+
     let check_offset = if is_udp { UDP_CHECK } else { TCP_CHECK };
-    let old_check = if is_udp { pairs[UDP_CHECK / 2] } else { pairs[TCP_CHECK / 2] };
-    let (check, delta) = change.split(old_check);
-    words[0] = Ports { source: port, ..old_ports }.wire();
+    let old_check = if is_udp { half_words[UDP_CHECK / 2] } else { half_words[TCP_CHECK / 2] };
+    let (new_check, pseudo_header_delta) = change.split(old_check);
+
+    words[0] = Ports { source: vip_port, ..old_ports }.wire();
     // The checksum is the first half of its word in TCP, and the second in UDP, where 0 means none and must stay.
     if !is_udp {
-        words[TCP_CHECK / 4] = join(check, pairs[TCP_CHECK / 2 + 1]);
+        words[TCP_CHECK / 4] = join(new_check, half_words[TCP_CHECK / 2 + 1]);
     } else if u16::from_ne_bytes(old_check) != 0 {
-        words[UDP_CHECK / 4] = join(pairs[UDP_CHECK / 2 - 1], check);
+        words[UDP_CHECK / 4] = join(half_words[UDP_CHECK / 2 - 1], new_check);
     }
+
     F::store_source_and_transport(ctx, ip, vip, words)?;
-    helpers::replace_by_sum(ctx, size_of::<Both<EthHdr, F::Header>>() + check_offset, delta, is_udp)
+    helpers::replace_by_sum(
+        ctx,
+        size_of::<Both<EthHdr, F::Header>>() + check_offset,
+        pseudo_header_delta,
+        is_udp,
+    )
 }

@@ -53,18 +53,21 @@ pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
 pub(super) fn discovery(ctx: TcContext, network: usize) -> Action {
     let mut cursor = Cursor::read(&ctx);
     cursor.skip(network & 0xff);
-    let (Some(ip), Some(head)) = (cursor.take::<Ipv6Hdr>(), cursor.take::<[u8; 8]>()) else {
+    let (Some(ip), Some(icmp)) = (cursor.take::<Ipv6Hdr>(), cursor.take::<[u8; 8]>()) else {
         return Action::Next;
     };
-    // `head` is the start of the ICMPv6 message: byte 0 is its type, and byte 4 has an advertisement's flags.
+
+    // `icmp` is the start of the ICMPv6 message: byte 0 is its type, and byte 4 has an advertisement's flags.
     let mut claim_source = claim_source(&ctx);
     if claim_source == ClaimSource::Process
-        && (head[0] != ADVERTISEMENT || head[4] & SOLICITED != 0)
+        && (icmp[0] != ADVERTISEMENT || icmp[4] & SOLICITED != 0)
     {
-        // The kernel sends these through an internal socket, so they appear to come from a process.
+        // The kernel sends solicitations and solicited advertisements through an internal socket, so they appear to
+        // come from a process.
         claim_source = ClaimSource::Kernel;
     }
-    if head[0] == ADVERTISEMENT
+
+    if icmp[0] == ADVERTISEMENT
         && let Some(target) = cursor.take::<[u8; 16]>()
         && check_claim::<V6>(Halves::of(target), claim_source, Reason::NdFenced) == Action::Drop
     {

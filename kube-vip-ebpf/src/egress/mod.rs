@@ -129,9 +129,11 @@ fn process(ctx: &TcContext) -> Action {
             _ => Action::Next,
         };
     }
+
     if let Some(action) = fast::handle(ctx) {
         return action;
     }
+
     let mut cursor = Cursor::read(ctx);
     let Some(ethernet) = cursor.take::<EthHdr>() else {
         return Action::Next;

@@ -29,6 +29,7 @@ pub(super) fn handle<F: Family + SlowPath>(
     let Some(ip) = cursor.take::<F::Header>() else {
         return Action::Next;
     };
+
     match F::plain(ip, &mut cursor) {
         Some(protocol @ (protocol::TCP | protocol::UDP)) => {
             let flags = if protocol == protocol::TCP { handshake_flags(&cursor) } else { 0 };
@@ -95,35 +96,41 @@ pub(super) fn rewrite<F: Family>(
             protocol,
         },
     );
+
     let is_backend = |filter| F::bit(source).with_port(ports.source).is_set(filter);
     if !FILTER.get(BACKENDS).is_some_and(is_backend) {
         return Outcome::None;
     }
+
     let client = F::destination(ip);
     let reply = F::tuple(source, client, ports);
-    let tracking = word(&mut cursor, protocol);
+    let tracking = pack_tracking(&mut cursor, protocol);
     // This is 0 unless the reply is a SYN-ACK or an INIT ACK.
     let expected_ack = tracking & OPENS;
-    let Some(origin) = origin::<F>(&reply, protocol, expected_ack) else {
+    let Some(origin) = refresh_origin::<F>(&reply, protocol, expected_ack) else {
         return Outcome::None;
     };
+
     if origin.marks() & DIRECT != 0 && expected_ack != 0 {
         // This SYN-ACK belongs to a direct connection, so the balanced flow's records are stale.
         record::forget::<F>(&record::flow_tuple::<F>(client, ports, origin), &reply);
         count::reason(Reason::FlowReplaced);
         return Outcome::None;
     }
+
     if tracking & REFUSES != 0 {
         handshake::count(F::parts(origin).2, handshake::REFUSED);
     }
     if is_plain && tracking & ENDS != 0 {
         record::track_reply_close::<F>(&reply, (tracking >> FLAGS_SHIFT) as u32);
     }
-    let (vip, port, backend) = F::parts(origin);
+
+    let (vip, vip_port, backend_id) = F::parts(origin);
     let new_ports = match origin.substitute_port() {
-        0 => Ports { source: port, ..ports },
-        client_port => Ports { source: port, destination: client_port, ..ports },
+        0 => Ports { source: vip_port, ..ports },
+        client_port => Ports { source: vip_port, destination: client_port, ..ports },
     };
+
     let (packets, bytes) = size(ctx, network);
     if is_plain
         && source == vip
@@ -131,7 +138,7 @@ pub(super) fn rewrite<F: Family>(
         && origin.marks() & UNTRANSLATED == 0
     {
         // The service proxy's replies leave as they are.
-        count::replied(backend, packets, bytes);
+        count::replied(backend_id, packets, bytes);
         return Outcome::None;
     }
 
@@ -141,7 +148,7 @@ pub(super) fn rewrite<F: Family>(
     };
     match rewritten {
         Ok(()) => {
-            count::replied(backend, packets, bytes);
+            count::replied(backend_id, packets, bytes);
             Outcome::Rewritten(*origin)
         }
         // A partly rewritten reply would reach the client with the wrong source.
@@ -161,7 +168,7 @@ pub(super) fn size(ctx: &TcContext, network: usize) -> (u64, u64) {
 /// Packs a segment's flow-tracking data into one word to save stack. The low bits hold the acknowledgement that a
 /// SYN-ACK or INIT ACK expects (see [`sequence`]); the high bits hold [`record::flag_bits`].
 #[inline(always)]
-fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
+fn pack_tracking(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     if protocol == protocol::TCP
         && let Some(tcp) = cursor.take::<TcpHdr>()
     {
@@ -176,6 +183,7 @@ fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     } else if protocol == protocol::SCTP
         && let Some([_, _, _, [INIT_ACK, ..], tag]) = cursor.take::<[Word; 5]>()
     {
+        // The initiate tag follows the common header (three words) and the chunk header (one word).
         sequence(u32::from_be_bytes(*tag))
     } else {
         0
@@ -183,17 +191,17 @@ fn word(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
 }
 
 const FLAGS_SHIFT: u32 = 33;
-/// The bits of a [`word`] that hold the expected acknowledgement.
+/// The bits from [`pack_tracking`] that hold the expected acknowledgement.
 const OPENS: u64 = (1 << FLAGS_SHIFT) - 1;
-/// The bits of a [`word`] for FIN and RST.
+/// The bits from [`pack_tracking`] for FIN and RST.
 const ENDS: u64 = (record::CLOSE_BITS as u64) << FLAGS_SHIFT;
-/// The bit of a [`word`] for the reset of a SYN.
+/// The bit from [`pack_tracking`] for the reset of a SYN.
 const REFUSES: u64 = 1 << 40;
 
 /// Looks up a reply's record, and updates its handshake state or UDP timestamp. `expected_ack` is 0 unless the reply is
 /// a SYN-ACK or an INIT ACK.
 #[inline(always)]
-fn origin<F: Family>(
+fn refresh_origin<F: Family>(
     reply: &F::Tuple,
     protocol: u8,
     expected_ack: u64,
@@ -207,6 +215,7 @@ fn origin<F: Family>(
         }
         return Some(origin);
     }
+
     // A new connection may reuse the tuple of a closing one, so the half-open table comes first.
     match maps::in_place_mut(F::half(), reply) {
         Some(origin) => {
@@ -218,7 +227,7 @@ fn origin<F: Family>(
             }
             Some(origin)
         }
-        // A connection that reuses established records shows no last ACK.
+        // The connection reuses established records, so its last ACK will not be noticed. It counts as completed now.
         None if expected_ack != 0 => maps::in_place(F::replies(), reply).inspect(|origin| {
             handshake::count(F::parts(origin).2, handshake::ANSWERED | handshake::COMPLETED);
         }),

@@ -27,6 +27,7 @@ pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
     let Some(ethernet) = cursor.take::<EthHdr>() else {
         return NOTHING;
     };
+
     let (mut ether_type, mut network) = (ethernet.ether_type, size_of::<EthHdr>() as u32);
     for _ in 0..2 {
         if ethertype::is_tag(ether_type) {
@@ -37,6 +38,7 @@ pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
             network += size_of::<Word>() as u32;
         }
     }
+
     let kind = match ether_type {
         ethertype::IPV4 => IPV4,
         ethertype::IPV6 if fence::is_discovery(&cursor) => DISCOVERY,
@@ -59,9 +61,11 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
     let Some(ip) = cursor.take::<F::Header>() else {
         return Action::Next as i32;
     };
+
     let (source, client) = (F::source(ip), F::destination(ip));
     let payload = F::payload(&ctx, ip, &mut cursor);
     let fragment_id = cursor.fragment;
+
     let (protocol, is_fragment) = match payload {
         Payload::Protocol(protocol) if protocol == F::ICMP => return ERROR,
         Payload::Protocol(protocol) => (protocol, false),
@@ -74,6 +78,7 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
     if !matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
         return Action::Next as i32;
     }
+
     let outcome = reply::rewrite::<F>(&ctx, network, ip, cursor, protocol, false);
     if let Outcome::Rewritten(origin) = &outcome
         && is_fragment

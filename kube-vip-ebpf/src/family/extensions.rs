@@ -68,13 +68,14 @@ fn walk(frame: impl Frame, start: u64, mut next: u8) -> u64 {
     // SAFETY: `start` is the position of the cursor given to `skip`, which has handed out nothing beyond it.
     let mut cursor = unsafe { Cursor::<false>::unchecked(frame) };
     cursor.skip((start & LENGTH_MASK) as usize);
-    let (mut length, mut kind, mut id) = (0, WHOLE, 0);
+
+    let (mut length, mut fragment_kind, mut fragment_id) = (0, WHOLE, 0);
     for _ in 0..MAX_EXTENSIONS {
         match next {
             HOP_BY_HOP | ROUTING | DESTINATION => {
                 // Skipped without validation. `units` counts eight bytes each, after the first eight.
                 let Some([protocol, units]) = cursor.peek::<[u8; 2]>() else {
-                    kind = MALFORMED;
+                    fragment_kind = MALFORMED;
                     break;
                 };
                 next = protocol;
@@ -84,28 +85,30 @@ fn walk(frame: impl Frame, start: u64, mut next: u8) -> u64 {
             FRAGMENT => {
                 let Some([[protocol, _, high, low], identification]) = cursor.take::<[Word; 2]>()
                 else {
-                    kind = MALFORMED;
+                    fragment_kind = MALFORMED;
                     break;
                 };
                 next = *protocol;
                 length += 8;
+
                 let offset_and_flags = u16::from_be_bytes([*high, *low]);
                 if offset_and_flags & OFFSET != 0 {
-                    (kind, id) = (LATER, u32::from_ne_bytes(*identification));
+                    (fragment_kind, fragment_id) = (LATER, u32::from_ne_bytes(*identification));
                     break;
                 }
                 // An atomic fragment (offset 0, M flag clear) is a complete packet (RFC 6946).
                 if offset_and_flags & MORE != 0 {
-                    (kind, id) = (FIRST, u32::from_ne_bytes(*identification));
+                    (fragment_kind, fragment_id) = (FIRST, u32::from_ne_bytes(*identification));
                 }
             }
             _ => break,
         }
     }
+
     length
         | u64::from(next) << PROTOCOL_SHIFT
-        | u64::from(kind) << KIND_SHIFT
-        | u64::from(id) << ID_SHIFT
+        | u64::from(fragment_kind) << KIND_SHIFT
+        | u64::from(fragment_id) << ID_SHIFT
 }
 
 #[unsafe(no_mangle)]

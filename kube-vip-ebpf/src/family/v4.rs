@@ -36,7 +36,7 @@ const SOCKET_TUPLE_BYTES: u32 = 12;
 
 /// Skips the options and classifies the payload.
 #[inline(always)]
-fn content<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
+fn classify_payload<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
     // A header without options has five words of four bytes.
     let header_words = usize::from(ip.vihl & 0xf);
     if header_words < 5 {
@@ -131,12 +131,13 @@ impl Family for V4 {
     fn write(ip: &mut Ipv4Hdr, source: [u8; 4], destination: [u8; 4], protocol: u8, length: u16) {
         let [high, low] = (length + size_of::<Ipv4Hdr>() as u16).to_be_bytes();
         // Version 4, five words; don't fragment, so that the identification may be 0 (RFC 6864).
-        let first = [0x45, 0, high, low];
-        let second = [0, 0, 0x40, 0];
-        let third = [DEFAULT_TTL, protocol, 0, 0];
-        let sum = [first, second, third, source, destination]
+        let version_and_length = [0x45, 0, high, low];
+        let id_and_flags = [0, 0, 0x40, 0];
+        let ttl_and_protocol = [DEFAULT_TTL, protocol, 0, 0];
+        let sum = [version_and_length, id_and_flags, ttl_and_protocol, source, destination]
             .into_iter()
             .fold(Sum::default(), |sum, word| sum.add(u32::from_ne_bytes(word)));
+
         *ip = Ipv4Hdr {
             vihl: 0x45,
             tos: 0,
@@ -173,7 +174,7 @@ impl Family for V4 {
 
     #[inline(always)]
     fn plain<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Option<u8> {
-        match content(ip, cursor) {
+        match classify_payload(ip, cursor) {
             Payload::Protocol(protocol) => Some(protocol),
             _ => None,
         }
@@ -190,7 +191,7 @@ impl Family for V4 {
         // Identification and protocol distinguish fragmented packets between two addresses (RFC 791 §3.2).
         let [high, low] = ip.id;
         cursor.fragment = u32::from_ne_bytes([high, low, ip.proto, 0]);
-        content(ip, cursor)
+        classify_payload(ip, cursor)
     }
 
     #[inline(always)]
@@ -446,15 +447,15 @@ impl Family for V4 {
     fn store_source_and_transport(
         ctx: &TcContext,
         ip: &Ipv4Hdr,
-        new: [u8; 4],
+        new_source: [u8; 4],
         transport: [u32; 5],
     ) -> Result<(), i64> {
-        let check = Self::change(ip.src_addr, new).update(u16::from_ne_bytes(ip.check));
+        let check = Self::change(ip.src_addr, new_source).update(u16::from_ne_bytes(ip.check));
         let ttl_protocol_check = super::quarters(u16::from_ne_bytes([ip.ttl, ip.proto]), check);
         let [ports, a, b, c, d] = transport;
         // The store covers everything from the TTL to the end of the transport header.
         let words = [
-            super::halves(ttl_protocol_check, u32::from_ne_bytes(new)),
+            super::halves(ttl_protocol_check, u32::from_ne_bytes(new_source)),
             super::halves(u32::from_ne_bytes(ip.dst_addr), ports),
             super::halves(a, b),
             super::halves(c, d),

@@ -423,15 +423,23 @@ impl Family for V6 {
     fn store_source_and_transport(
         ctx: &TcContext,
         ip: &Ipv6Hdr,
-        new: Halves,
+        new_source: Halves,
         transport: [u32; 5],
     ) -> Result<(), i64> {
-        let to = Self::destination(ip);
+        let destination = Self::destination(ip);
         let [ports, a, b, c, d] = transport;
         let [first, second, third] =
             [super::halves(ports, a), super::halves(b, c), super::halves(d, 0)];
         // The store covers both addresses (32 bytes) and the transport header (20 bytes).
-        let words = [new.high, new.low, to.high, to.low, first, second, third];
+        let words = [
+            new_source.high,
+            new_source.low,
+            destination.high,
+            destination.low,
+            first,
+            second,
+            third,
+        ];
         // SAFETY: the first 52 of 56 initialised bytes.
         let bytes = unsafe { &*words.as_ptr().cast::<[u8; 52]>() };
         ctx.store(size_of::<EthHdr>() + offset_of!(Ipv6Hdr, src_addr), bytes, 0)

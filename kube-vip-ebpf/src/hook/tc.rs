@@ -105,9 +105,11 @@ impl Hook for Tc {
             self.update_packet_sum(Sum::default().add(change.addresses.checksum().into()));
             return;
         }
+
         // In 64 bits: the verifier does not follow halves of pointers.
         let offset = core::hint::black_box(check.as_ptr() as usize - self.start()) as u32;
         self.set::<CHECK>(if change.is_udp { offset | UDP } else { offset });
+
         let (stored, delta) = change.split(*check);
         *check = stored;
         self.add::<PSEUDO_HEADER>(delta);
@@ -147,6 +149,7 @@ impl Hook for Tc {
             let flags = flags | BPF_F_ADJ_ROOM_FIXED_GSO;
             self.context().adjust_room(room.bytes(), BPF_ADJ_ROOM_MAC, flags.into()).ok()
         };
+
         let tunnel_flag = match room {
             Headroom::Bytes(bytes) => {
                 // A reply that is being built grows by the same amount.
@@ -158,6 +161,7 @@ impl Hook for Tc {
             Headroom::Tunnel4 => BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
             Headroom::Tunnel6 => BPF_F_ADJ_ROOM_ENCAP_L3_IPV6,
         };
+
         // A packet out of one tunnel is still marked as encapsulated, and the kernel refuses to mark it again
         // (net/core/filter.c, `bpf_skb_net_grow`).
         adjust(tunnel_flag).or_else(|| adjust(0))
@@ -249,23 +253,27 @@ impl Tc {
     /// checksum and the kernel's sum of the packet. `None` if a helper fails.
     #[inline(always)]
     pub(crate) fn commit(ctx: &mut TcContext) -> Option<()> {
-        let this = Self(ctx.skb.skb);
-        if this.get::<REPLY>() != 0 {
+        let tc = Self(ctx.skb.skb);
+        if tc.get::<REPLY>() != 0 {
             core::hint::cold_path();
-            return (tc_finish_reply(this.0) != 0).then_some(());
+            return (tc_finish_reply(tc.0) != 0).then_some(());
         }
-        let offset_and_flag = this.get::<CHECK>();
-        if offset_and_flag != 0 {
-            let (offset, delta) = ((offset_and_flag & !UDP) as usize, this.get::<PSEUDO_HEADER>());
+
+        // This is 0 unless `update_checksum` has left a transport checksum to complete.
+        let offset_and_udp_flag = tc.get::<CHECK>();
+        if offset_and_udp_flag != 0 {
+            let (offset, delta) =
+                ((offset_and_udp_flag & !UDP) as usize, tc.get::<PSEUDO_HEADER>());
             let flags = BPF_F_PSEUDO_HDR
-                | if offset_and_flag & UDP != 0 { BPF_F_MARK_MANGLED_0 } else { 0 };
+                | if offset_and_udp_flag & UDP != 0 { BPF_F_MARK_MANGLED_0 } else { 0 };
             ctx.l4_csum_replace(offset, 0, delta.into(), flags.into()).ok()?;
         }
-        let change = this.get::<PACKET_SUM>();
-        // Neither positive nor negative zero.
-        if change != 0 && change != 0xffff {
+
+        let packet_sum_delta = tc.get::<PACKET_SUM>();
+        // Both values are zero in one's complement.
+        if packet_sum_delta != 0 && packet_sum_delta != 0xffff {
             // SAFETY: the context is the program's own. The call fails where the kernel holds no sum.
-            unsafe { raw::bpf_csum_update(this.0, change) };
+            unsafe { raw::bpf_csum_update(tc.0, packet_sum_delta) };
         }
         Some(())
     }

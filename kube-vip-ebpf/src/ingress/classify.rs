@@ -52,6 +52,7 @@ fn handle<F: Family>(
     let protocol = protocol_number as u8;
     let offset = TransportOffset::of::<F>(protocol, &cursor, ctx);
 
+    // Plain TCP and UDP are filtered by address and port, and all other packets by address alone.
     if protocol_number < NO_PROTOCOL
         && matches!(protocol, protocol::TCP | protocol::UDP)
         && let Some(transport) = transport::parse(&mut cursor, protocol)

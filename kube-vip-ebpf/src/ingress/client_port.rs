@@ -26,7 +26,7 @@ const GOLDEN_RATIO: u32 = 0x9e37_79b1;
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let verdict = handle::<F>(packet, Chosen::unpack(word), Verdict::turn(word));
+    let verdict = handle::<F>(packet, Chosen::unpack(word), Verdict::round(word));
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
@@ -87,7 +87,7 @@ pub(super) fn reclaim<F: Family>(reply: &F::Tuple, force: bool) -> bool {
 }
 
 /// Removes the records of a balanced flow that has this reply tuple, unless the flow is ongoing. Returns whether the
-/// tuple is free.
+/// tuple is free. With `force`, half-open flows and connections that have ended give it up before they time out.
 #[inline(never)]
 fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     let (server, client, ports) = F::tuple_parts(reply);
@@ -107,8 +107,8 @@ fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     let flow = record::flow_tuple::<F>(client, ports, origin);
     let now = maps::clock();
     let is_ongoing = maps::read(F::flows(), &flow, |backend| {
-        let (address, port, _) = F::parts(backend);
-        if address != server || port != ports.source {
+        let (backend_address, backend_port, _) = F::parts(backend);
+        if backend_address != server || backend_port != ports.source {
             // The client's tuple now belongs to a flow to another backend.
             return false;
         }

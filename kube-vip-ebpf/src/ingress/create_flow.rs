@@ -49,7 +49,7 @@ fn handle<F: Family>(
     let backend = BACKENDS.get(id)?;
     let mut endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
 
-    if begin::<F>(&flow, &mut endpoint, port).is_some() {
+    if record_flow::<F>(&flow, &mut endpoint, port).is_some() {
         let bytes = length(ctx, F::length(ip));
         return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
     }
@@ -74,10 +74,14 @@ fn is_for_main_uplink<F: Family>(ctx: impl Hook, ethernet: &EthHdr) -> bool {
 const OTHER_BACKEND: u32 = 1 << 16;
 const NO_RECORD: u32 = 2 << 16;
 
-/// Records both directions of a new flow and sets its substitute port. `port` is the client's port towards the backend;
-/// 0 keeps the recorded or original one. `None` if an insert fails or another flow has the reply tuple.
+/// Records both directions of a new flow and sets its substitute port. `requested_port` is the client's port towards
+/// the backend; 0 keeps the recorded or original one. `None` if an insert fails or another flow has the reply tuple.
 #[inline(always)]
-fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> Option<()> {
+fn record_flow<F: Family>(
+    flow: &F::Tuple,
+    endpoint: &mut F::Endpoint,
+    requested_port: u16,
+) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
 
     let is_first_attempt = flow_cache::is_new_handshake::<F>(flow);
@@ -86,10 +90,10 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
     let established_port = recorded_port::<F>(established.as_deref(), endpoint);
     let has_reusable_record = established_port < OTHER_BACKEND && ports.protocol != protocol::UDP;
 
-    let is_substituted = port != 0 && port != ports.source;
+    let is_substituted = requested_port != 0 && requested_port != ports.source;
     // Without a given port, keep that of an earlier record for the same backend.
-    if port != 0 {
-        *endpoint.client_port() = if is_substituted { port } else { 0 };
+    if requested_port != 0 {
+        *endpoint.client_port() = if is_substituted { requested_port } else { 0 };
     } else if has_reusable_record {
         *endpoint.client_port() = established_port as u16;
     } else if !is_first_attempt {
@@ -103,7 +107,7 @@ fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint, port: u16) -> O
     let reply = record::reply_tuple::<F>(client, ports, endpoint);
     // `None` if no established flow has the reply tuple, and otherwise whether this one has it.
     let owns_reply =
-        maps::inlined(F::replies(), &reply).map(|origin| reclaim::<F>(origin, flow, &reply));
+        maps::inlined(F::replies(), &reply).map(|origin| reclaim_if_own::<F>(origin, flow, &reply));
     if has_reusable_record
         && owns_reply == Some(true)
         && let Some(established) = established
@@ -171,9 +175,9 @@ fn backend_id<F: Family>(record: &F::Endpoint) -> u32 {
 
 /// Reserves the reply tuple for `flow` and counts the handshake. Returns false if another flow has it.
 #[inline(always)]
-fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
+fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, backend: u32) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
-    let mut origin = F::endpoint(vip, ports.destination, id);
+    let mut origin = F::endpoint(vip, ports.destination, backend);
     *origin.client_port() = original_port::<F>(flow, reply);
     let origin = &origin;
 
@@ -184,7 +188,7 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
 
     // The tuple is taken, but perhaps by an earlier attempt of the same flow.
     let is_reused = maps::change(F::half(), reply, |origin| {
-        let is_ours = reclaim::<F>(origin, flow, reply);
+        let is_ours = reclaim_if_own::<F>(origin, flow, reply);
         if is_ours {
             handshake::count(backend_id::<F>(origin), handshake::of_repeated_syn(origin.marks()));
         }
@@ -195,7 +199,7 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, id: u32) -> bool {
 
 /// Like [`is_origin`], and clears [`DIRECT`] if so, because the client connects to the VIP again.
 #[inline(always)]
-fn reclaim<F: Family>(origin: &mut F::Endpoint, flow: &F::Tuple, reply: &F::Tuple) -> bool {
+fn reclaim_if_own<F: Family>(origin: &mut F::Endpoint, flow: &F::Tuple, reply: &F::Tuple) -> bool {
     let is_ours = is_origin::<F>(origin, flow, reply);
     if is_ours {
         *origin.flags() &= !DIRECT;

@@ -124,7 +124,7 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
 
     let (_, client, ports) = F::tuple_parts(reply);
     let balanced_flow = record::flow_tuple::<F>(client, ports, origin);
-    let state = state::<F>(&balanced_flow, reply, origin);
+    let state = balanced_state::<F>(&balanced_flow, reply, origin);
     if state == State::Open {
         return Tuple::InUse;
     }
@@ -161,15 +161,16 @@ enum State {
 
 /// The state of the balanced flow that has the reply record `origin`.
 #[inline(always)]
-fn state<F: Family>(balanced: &F::Tuple, reply: &F::Tuple, origin: &F::Endpoint) -> State {
+fn balanced_state<F: Family>(flow: &F::Tuple, reply: &F::Tuple, origin: &F::Endpoint) -> State {
     let (backend, _, ports) = F::tuple_parts(reply);
-    let mut record = maps::in_place(F::flows(), balanced);
+    let mut record = maps::in_place(F::flows(), flow);
     if record.is_none() && ports.protocol == protocol::UDP {
-        record = maps::in_place(F::half(), balanced);
+        record = maps::in_place(F::half(), flow);
     }
     let Some(record) = record else { return State::Absent };
 
     let (address, port, _) = F::parts(record);
+    // The client's tuple now belongs to a flow to another backend.
     if address != backend || port != ports.source {
         return State::Absent;
     }

@@ -58,6 +58,8 @@ fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
     clippy::needless_borrows_for_generic_args,
     reason = "a copy would cause misaligned stack access, which the verifier rejects"
 )]
+/// Records both directions of a direct connection whose client port is replaced by the destination port of `reply`.
+/// Returns false if another flow has the reply tuple, or an insert fails.
 #[inline(never)]
 fn insert<F: Family>(reply: &F::Tuple, original_port: u16) -> bool {
     let (backend, client, ports) = F::tuple_parts(reply);

@@ -204,7 +204,7 @@ fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64
 
     word = nat_open::run::<F>(packet, word & !KIND);
     if word & KIND == NAT_PORT && !budget::spend(F::NAT_GROUP) {
-        return over_budget(word);
+        return drop_over_budget(word);
     }
 
     for _ in 0..nat_port::MAX_ROUNDS {
@@ -221,7 +221,7 @@ fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64
 }
 
 #[inline(always)]
-fn over_budget(word: u64) -> u64 {
+fn drop_over_budget(word: u64) -> u64 {
     count::reason(Reason::FlowTableGrowing);
     Verdict::done(Action::Drop).pack() | word & FIRST_FRAGMENT
 }

@@ -6,7 +6,7 @@ use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::Vip;
 use network_types::eth::EthHdr;
 
-use super::{Action, is_unicast, turn};
+use super::{Action, is_unicast, swap_macs};
 use crate::family::{Family, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
@@ -46,7 +46,7 @@ pub(super) fn handle<F: Family>(
 
     F::turn(ip);
     F::set_ttl(ctx, ip, DEFAULT_TTL);
-    turn(ethernet);
+    swap_macs(ethernet);
 
     count::reason(Reason::EchoAnswered);
     Some(Action::Transmit)

@@ -36,7 +36,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     }
 
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
-    let block = block::<F>(ctx, &mut cursor, protocol)?;
+    let block = reply_block::<F>(ctx, &mut cursor, protocol)?;
     // One tunnel at most, even while hosts disagree about a block.
     if !node::is_tunnelled(&ethernet.src_addr)
         && let Some(node) = maps::egress_tunnel(&address, block)
@@ -53,7 +53,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 /// The block of the destination port, of an echo reply's identifier, or of the packet that an error quotes. A block is
 /// the high byte of such a number. `None` if the packet cannot be a reply to egress.
 #[inline(always)]
-fn block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>, protocol: u8) -> Option<u8> {
+fn reply_block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>, protocol: u8) -> Option<u8> {
     /// Ports below this are system ports (RFC 6335 §6).
     const FIRST_USER_PORT: u16 = 1024;
     const ICMP_HEADER_BYTES: usize = 8;

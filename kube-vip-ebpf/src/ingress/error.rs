@@ -95,6 +95,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
+    // `error` is the ICMP checksum. `source`, `destination` and `check` are in the quoted transport header.
     let IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol, .. } =
         parse::<F>(packet)?;
     let client = F::destination(quoted);
@@ -120,33 +121,38 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
             record::flow::<F>(&flow).or_else(|| record::half_open_flow::<F>(&flow))
         {
             // The flow is here: make the error quote the reply as the backend has sent it.
-            let (address, port, backend) = F::parts(&endpoint);
-            let port = port.to_be_bytes();
+            let (backend_address, backend_port, backend_id) = F::parts(&endpoint);
+            let backend_port = backend_port.to_be_bytes();
             let client_port = match endpoint.substitute_port() {
                 0 => *destination,
-                changed => changed.to_be_bytes(),
+                substitute => substitute.to_be_bytes(),
             };
 
-            let ports_delta = port_delta(*source, port).join(port_delta(*destination, client_port));
-            let check_delta =
-                update_quoted_checksum(protocol, check, F::change(vip, address).join(ports_delta));
+            let ports_delta =
+                port_delta(*source, backend_port).join(port_delta(*destination, client_port));
+            let check_delta = update_quoted_checksum(
+                protocol,
+                check,
+                F::change(vip, backend_address).join(ports_delta),
+            );
             // The address changes twice: in the quoted header and in the outer header.
-            let address_delta = F::error_change(vip, address).join(F::error_change(vip, address));
+            let address_delta =
+                F::error_change(vip, backend_address).join(F::error_change(vip, backend_address));
             // The error's checksum cancels out the changes of address below.
             ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
-            let sum = address_delta.join(ports_delta).join(check_delta);
-            *error = sum.update(u16::from_ne_bytes(*error)).to_ne_bytes();
+            let total_delta = address_delta.join(ports_delta).join(check_delta);
+            *error = total_delta.update(u16::from_ne_bytes(*error)).to_ne_bytes();
 
-            *source = port;
+            *source = backend_port;
             *destination = client_port;
-            F::set_source(ctx, quoted, address);
-            F::set_destination(ctx, ip, address);
+            F::set_source(ctx, quoted, backend_address);
+            F::set_destination(ctx, ip, backend_address);
             if from_agent {
                 F::set_ttl(ctx, ip, mark::delivered(F::ttl(ip)));
                 count::reason(Reason::DeliveredForPeer);
             }
 
-            count::sent(ctx, backend, bytes);
+            count::sent(ctx, backend_id, bytes);
             return Some(Verdict::done(Action::Pass));
         }
 

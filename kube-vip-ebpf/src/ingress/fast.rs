@@ -82,6 +82,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         // The peer has selected this host, so an established flow needs no slot.
         Slot::NONE
     } else {
+        // The general path checks whether a new flow has come by a successor's route.
         if (is_udp::<F>(ip) || transport[FLAGS] & SYN != 0)
             && abandoned::watches_routes(!is_udp::<F>(ip))
         {
@@ -97,6 +98,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     };
 
     let flow = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
+    // Look for an established flow: first in the cache, then in the table.
     if transport[FLAGS] & (SYN | FIN | RST) == 0
         && let Some(endpoint) = flow_cache::connection::<F>(&flow)
     {

@@ -125,6 +125,7 @@ fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
 
     // The first fragment was sent on, so use the same MAC addresses.
     if fate.verdict != PASS {
+        // `link` holds the destination and the source MAC address in three words.
         let [[a, b, c, d], [e, f, g, h], [i, j, k, l]] = fate.link.map(u32::to_ne_bytes);
         let next_mac = [a, b, c, d, e, f];
         if next_mac == ethernet.src_addr
@@ -169,10 +170,10 @@ extern "C" fn mark_progress(arrived: u32, next: u32, owner: u32) -> u32 {
     let Some(next) = mark::position(next as u8) else { return UNCERTAIN };
 
     // A host without a route to the client returns its packets to the owner.
-    let is_unrouted = (arrived, next) == (0, unrouted::RETURNED)
+    let returns_to_owner = (arrived, next) == (0, unrouted::RETURNED)
         && owner != node::THIS_NODE.into()
         && maps::lacks_routes();
-    if is_unrouted || visit::is_return(arrived, next) || next > arrived + 1 {
+    if returns_to_owner || visit::is_return(arrived, next) || next > arrived + 1 {
         FORWARD
     } else if next > arrived && !visit::is_visit(next) {
         UNCERTAIN

@@ -199,6 +199,6 @@ fn flooded() -> Action {
 
 /// Swaps the source and destination MAC addresses.
 #[inline(always)]
-fn turn(ethernet: &mut EthHdr) {
+fn swap_macs(ethernet: &mut EthHdr) {
     (ethernet.src_addr, ethernet.dst_addr) = (ethernet.dst_addr, ethernet.src_addr);
 }

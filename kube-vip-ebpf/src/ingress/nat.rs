@@ -116,12 +116,13 @@ pub(super) fn known<F: Family>(
     }
 
     let state = nat::next(entry.tracking().state, entry.is_reply(), transport.signs);
+    // The entries are renewed only if the state has changed, or the clock has advanced.
     if (NatState { state, seen: maps::clock() }) != entry.tracking() {
-        let word = chosen.map_or(NOT_BALANCED, Chosen::pack);
+        let packed_chosen = chosen.map_or(NOT_BALANCED, Chosen::pack);
         if chosen.is_some() {
-            check_client_hop::<F>(ctx, ethernet, flow, word);
+            check_client_hop::<F>(ctx, ethernet, flow, packed_chosen);
         }
-        if !renew::<F>(ctx, ethernet, flow, word, state.into()) {
+        if !renew::<F>(ctx, ethernet, flow, packed_chosen, state.into()) {
             return None;
         }
     }
@@ -133,14 +134,14 @@ pub(super) fn known<F: Family>(
 const NOT_BALANCED: u64 = u64::MAX;
 
 /// Refreshes both entries of a flow, once a second and on state changes. If the opposite entry is gone, deletes the
-/// flow and returns false. `word` is a client packet's packed [`Chosen`], or [`NOT_BALANCED`] for a reply. Not inlined,
-/// to save the caller's stack.
+/// flow and returns false. `packed_chosen` is a client packet's [`Chosen`], or [`NOT_BALANCED`] for a reply. Not
+/// inlined, to save the caller's stack.
 #[inline(never)]
 fn renew<F: Family>(
     ctx: impl Hook,
     ethernet: &EthHdr,
     flow: &F::Tuple,
-    word: u64,
+    packed_chosen: u64,
     state: u32,
 ) -> bool {
     let Some(entry) = F::translation(flow) else { return false };
@@ -161,9 +162,9 @@ fn renew<F: Family>(
     // An unknown link leaves an entry's next hop as it is.
     let mut to_backend = Link::UNKNOWN;
     let mut to_client = Link::UNKNOWN;
-    if word != NOT_BALANCED {
-        let chosen = Chosen::unpack(word);
-        to_backend = hop::<F>(chosen, entry);
+    if packed_chosen != NOT_BALANCED {
+        let chosen = Chosen::unpack(packed_chosen);
+        to_backend = link_to_backend::<F>(chosen, entry);
         to_client = client_link(ctx, ethernet, chosen);
         // Never overwrite a known next hop, or one spoofed packet could hijack the replies.
         if F::translation(&reverse).is_some_and(|reverse| reverse.link().ifindex != 0) {
@@ -172,7 +173,8 @@ fn renew<F: Family>(
     }
 
     // Only a client's packet checks the next hops, so replies must leave its entry due for a refresh.
-    let lag_seconds = u32::from(word == NOT_BALANCED && tracking.seen != entry.tracking().seen);
+    let lag_seconds =
+        u32::from(packed_chosen == NOT_BALANCED && tracking.seen != entry.tracking().seen);
     F::nat_update(flow, tracking, to_backend);
     F::nat_update(
         &reverse,
@@ -235,13 +237,13 @@ pub(super) fn send<F: Family>(
     mut transport: Transport<'_>,
     entry: &F::Nat,
 ) -> Verdict {
-    let change = F::change(F::source(ip), entry.source())
+    let address_delta = F::change(F::source(ip), entry.source())
         .join(F::change(F::destination(ip), entry.destination()));
     let ports = entry.ports(transport.ports.protocol);
-    transport.translate(ctx, ports.source, ports.destination, change);
+    transport.translate(ctx, ports.source, ports.destination, address_delta);
 
     let bytes = length(ctx, F::length(ip));
-    F::translate(ctx, ip, entry.source(), entry.destination(), next_ttl(F::ttl(ip)), change);
+    F::translate(ctx, ip, entry.source(), entry.destination(), next_ttl(F::ttl(ip)), address_delta);
     out::<F>(ctx, ethernet, entry, bytes)
 }
 
@@ -292,7 +294,7 @@ pub(super) fn forget<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
 /// The slot's next hop, or unknown if the slot has another backend than the flow. Their ids would not tell, because
 /// ids are reused.
 #[inline(always)]
-fn hop<F: Family>(chosen: Chosen, entry: &F::Nat) -> Link {
+fn link_to_backend<F: Family>(chosen: Chosen, entry: &F::Nat) -> Link {
     let [high, low, _] = F::frontend_key(entry.destination(), entry.ports(0));
     let node = maps::NODES.get(node_of_address(chosen.slot.to_bits(), high, low));
     node.map_or(Link::UNKNOWN, |node| link(F::hop(node)))

@@ -89,7 +89,7 @@ pub(super) fn source<F: Family>(
         return Some((vip, PortRange::OF_VIP));
     }
 
-    // A NAT next hop has no address of its own, so that field can name this host's towards it.
+    // The address in a NAT next hop's entry, if set, is this host's source address towards that hop.
     let hop_index = maps::node_index(chosen.slot);
     let has_source = F::of_node(NODES.get(hop_index)?) != F::bytes(&Address::default());
     let node = if has_source { hop_index } else { THIS_NODE.into() };

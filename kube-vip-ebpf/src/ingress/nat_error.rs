@@ -31,6 +31,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return None;
     }
 
+    // `error` is the ICMP checksum. `source`, `destination` and `check` are in the quoted transport header.
     let IcmpError {
         ethernet,
         ip,
@@ -65,14 +66,16 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return Some(verdict);
     }
 
+    // The quoted packet travels against the entry's direction, so it gets the entry's ports and addresses swapped.
     let new_ports = entry.ports(protocol);
     let quoted_ports = [new_ports.destination, new_ports.source].map(u16::to_be_bytes);
-    let header_delta = F::change(quoted_source, entry.destination())
+    let quoted_address_delta = F::change(quoted_source, entry.destination())
         .join(F::change(quoted_destination, entry.source()));
     let ports_delta = error::port_delta(*source, quoted_ports[0])
         .join(error::port_delta(*destination, quoted_ports[1]));
     let check_delta =
-        error::update_quoted_checksum(protocol, check, header_delta.join(ports_delta));
+        error::update_quoted_checksum(protocol, check, quoted_address_delta.join(ports_delta));
+
     // Both addresses change twice: in the outer header and in the quoted header.
     let address_delta = F::error_change(quoted_source, entry.destination())
         .join(F::error_change(quoted_destination, entry.source()))
@@ -81,13 +84,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     // The error's checksum cancels out the changes of address below.
     ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
-    let sum = address_delta.join(ports_delta).join(check_delta);
-    *error = sum.update(u16::from_ne_bytes(*error)).to_ne_bytes();
+    let total_delta = address_delta.join(ports_delta).join(check_delta);
+    *error = total_delta.update(u16::from_ne_bytes(*error)).to_ne_bytes();
 
     *source = quoted_ports[0];
     *destination = quoted_ports[1];
     F::set_source(ctx, quoted, entry.destination());
     F::set_destination(ctx, quoted, entry.source());
+
     // Replace the source too: a router's address may be unroutable or filtered on the other side.
     let outer_delta = F::change(F::source(ip), entry.source())
         .join(F::change(quoted_source, entry.destination()));

@@ -21,18 +21,18 @@ stage!(run[nat_seek4, nat_seek6, tc_nat_seek4, tc_nat_seek6] = raw(stage));
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let ctx = packet.context();
-    let Some(port) = handle::<F>(packet, word) else {
+    let Some(reserved_port) = handle::<F>(packet, word) else {
         return Verdict::done(Action::Drop).pack();
     };
 
     // Unpacking again keeps the fields off the stack during the search.
     let word = core::hint::black_box(word);
     let chosen = Chosen::unpack(word);
-    let round = Verdict::turn(word);
-    let verdict = match port {
+    let round = Verdict::round(word);
+    let verdict = match reserved_port {
         0 if u32::from(round) + 1 < MAX_ROUNDS => Verdict::nat_port(chosen, round + 1),
         0 => exhausted(ctx, chosen),
-        port => Verdict::nat_begin(chosen, port),
+        reserved_port => Verdict::nat_begin(chosen, reserved_port),
     };
     verdict.pack()
 }
@@ -78,14 +78,22 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
     });
 
     let backend = BACKENDS.get(chosen.slot.backend())?;
-    let (source, range) = source::<F>(vip, ports, chosen)?;
-    let first_try = Verdict::former_port_or(word, ports.source);
+    let (source, port_range) = source::<F>(vip, ports, chosen)?;
+    let first_port = Verdict::former_port_or(word, ports.source);
     let reply_ports =
-        Ports { source: backend.port, destination: first_try, protocol: ports.protocol };
-    let is_scarce = u32::from(Verdict::turn(word)) >= SCARCE_ROUND;
+        Ports { source: backend.port, destination: first_port, protocol: ports.protocol };
+    let is_scarce = u32::from(Verdict::round(word)) >= SCARCE_ROUND;
 
-    let server = F::bytes(&backend.address);
-    Some(reserve_port::<F>(ctx, server, source, reply_ports, range, &reply_entry, is_scarce))
+    let backend_address = F::bytes(&backend.address);
+    Some(reserve_port::<F>(
+        ctx,
+        backend_address,
+        source,
+        reply_ports,
+        port_range,
+        &reply_entry,
+        is_scarce,
+    ))
 }
 
 /// Reserves a port by inserting `reply_entry`; returns 0 if none was free. `ports` holds the server's port

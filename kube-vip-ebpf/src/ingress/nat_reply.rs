@@ -72,14 +72,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
 /// Returns whether a reset must be dropped. Its flow is then gone, so the next SYN selects a backend afresh.
 #[inline(never)]
-fn withhold_refusal<F: Family>(reply: &F::Tuple, acknowledges: u64) -> bool {
+fn withhold_refusal<F: Family>(reply: &F::Tuple, acknowledgement: u64) -> bool {
     let Some(entry) = F::translation(reply) else { return false };
-    if entry.tracking().state & REPLIED != 0 || acknowledges == 0 {
+    // Only a reset that is the backend's first reply, and acknowledges the SYN, refuses the connection.
+    if entry.tracking().state & REPLIED != 0 || acknowledgement == 0 {
         return false;
     }
 
     let frontend = F::frontend_key(entry.source(), entry.ports(protocol::TCP).reversed());
-    if !refusal::withhold(frontend, entry.backend(), acknowledges as u32) {
+    if !refusal::withhold(frontend, entry.backend(), acknowledgement as u32) {
         return false;
     }
 

@@ -60,14 +60,15 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let (Some(ethernet), Some(ip)) = (cursor.take::<EthHdr>(), cursor.take::<Ipv6Hdr>()) else {
         return Action::Next;
     };
-    let (Some(head), Some(target)) = (cursor.take::<[Word; 2]>(), cursor.take::<[u8; 16]>()) else {
+    let (Some(icmp_header), Some(target)) = (cursor.take::<[Word; 2]>(), cursor.take::<[u8; 16]>())
+    else {
         return Action::Next;
     };
 
-    let kind = head[0][0];
+    let kind = icmp_header[0][0];
     // Called for every message, because it also updates the agent liveness state that other paths read.
     let accepts_all = abandoned::accepts_all_claims();
-    // The link-layer address that the neighbours' caches would take.
+    // The link-layer address that the neighbours' caches would take. An option begins with its kind and length.
     let claimed_mac = match cursor.peek::<[u8; 8]>() {
         Some([a, b, mac @ ..]) if kind == ADVERTISEMENT && [a, b] == TARGET_LINK_LAYER => mac,
         Some([a, b, mac @ ..]) if kind == SOLICITATION && [a, b] == SOURCE_LINK_LAYER => mac,
@@ -137,19 +138,23 @@ fn requester(mut packet: Packet<'_, impl Hook>) -> PackedMac {
 fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
     let sender = cursor.take::<EthHdr>()?.src_addr;
     let ip = cursor.take::<Ipv6Hdr>()?;
-    let head = *cursor.take::<[Word; 2]>()?;
+    let icmp_header = *cursor.take::<[Word; 2]>()?;
     let target = Halves::of(cursor.take::<[u8; 16]>()?);
 
     let length = u16::from_be_bytes(ip.payload_len);
-    // `head[0][1]` is the ICMP code.
-    if ip.hop_limit != HOP_LIMIT || head[0][1] != 0 || length < FIXED_LENGTH || length % 8 != 0 {
+    // `icmp_header[0][1]` is the ICMP code.
+    if ip.hop_limit != HOP_LIMIT
+        || icmp_header[0][1] != 0
+        || length < FIXED_LENGTH
+        || length % 8 != 0
+    {
         return None;
     }
 
     let [t0, t1, t2, t3] = target.numbers();
     let mut sum = V6::pseudo(V6::source(ip), V6::destination(ip), protocol::ICMPV6, length)
-        .add(u32::from_ne_bytes(head[0]))
-        .add(u32::from_ne_bytes(head[1]))
+        .add(u32::from_ne_bytes(icmp_header[0]))
+        .add(u32::from_ne_bytes(icmp_header[1]))
         .add(t0)
         .add(t1)
         .add(t2)

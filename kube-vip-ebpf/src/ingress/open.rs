@@ -27,7 +27,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     // A datagram that returns from a visit to an empty slot was not sent here for a local backend.
     if chosen.from_agent() && slot.node() != THIS_NODE && (slot.is_some() || !has_visited) {
         // The peer has sent the flow here although this host's slot is not local, so choose among the local backends.
-        slot = local::<F>(ip, transport.ports);
+        slot = local_slot::<F>(ip, transport.ports);
 
         // SCTP is not translated.
         let stays_local = transport.is_sctp() || (has_visited && slot.is_some());
@@ -66,7 +66,7 @@ fn needs_nat<F: Family>(ip: &F::Header, slot: Slot) -> bool {
 
 /// Selects a local backend for a packet from a peer whose slot maps to another host.
 #[inline(always)]
-fn local<F: Family>(ip: &F::Header, ports: Ports) -> Slot {
+fn local_slot<F: Family>(ip: &F::Header, ports: Ports) -> Slot {
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {
         return Slot::NONE;
     };

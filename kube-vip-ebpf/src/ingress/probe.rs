@@ -13,7 +13,7 @@ use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 use network_types::udp::UdpHdr;
 
-use super::{Action, Verdict, forward, syn_ack, turn};
+use super::{Action, Verdict, forward, swap_macs, syn_ack};
 use crate::family::{Family, protocol};
 use crate::frame::{Cursor, Word};
 use crate::hook::Hook;
@@ -37,6 +37,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
     packet.pull(size_of::<(EthHdr, F::Header, UdpHdr, [Word; WORDS], [u8; 16])>());
+
     let mut cursor = Cursor::new(packet);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
@@ -46,7 +47,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let is_tcp = ip_protocol == protocol::TCP;
 
     // TCP has its ports in the same place.
-    let mut udp = *cursor.take::<UdpHdr>()?;
+    let mut request_udp = *cursor.take::<UdpHdr>()?;
     if is_tcp {
         cursor.skip(size_of::<TcpHdr>() - size_of::<UdpHdr>());
     } else if ip_protocol != protocol::UDP {
@@ -64,12 +65,13 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
             return None;
         }
         // In a TCP probe, `age` holds the UDP port for the answer, or `SEND_SYN_ACK`.
-        udp.src = (request.age as u16).to_be_bytes();
+        request_udp.src = (request.age as u16).to_be_bytes();
     }
 
     let requester = match request.kind {
         Kind::Question => F::source(ip),
-        // Without the digest, any client could have answers sent to a peer.
+        // A path probe names its sender after the message. Without the digest, any client could have answers sent to a
+        // peer.
         Kind::PathProbe if request.digest == settings.digest => F::bytes(&match F::ICMP {
             protocol::ICMP => Address::from_v4(cursor.peek()?),
             _ => Address::from_v6(cursor.peek()?),
@@ -77,14 +79,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         _ => return None,
     };
 
-    let peer = maps::peer_at(&F::address(requester))? & !LINKED;
+    let peer_index = maps::peer_at(&F::address(requester))? & !LINKED;
     if is_tcp && request.age == SEND_SYN_ACK {
         return Some(Verdict::done(syn_ack::send_astray::<F>(packet).unwrap_or(Action::Drop)));
     }
 
     // A path probe's answer takes the peer's next hop. Any other goes back the way that the request came.
     let hop = match request.kind {
-        Kind::PathProbe => Some(NODES.get(peer).map(F::hop).filter(|hop| hop.ifindex != 0)?),
+        Kind::PathProbe => Some(NODES.get(peer_index).map(F::hop).filter(|hop| hop.ifindex != 0)?),
         _ => None,
     };
 
@@ -99,8 +101,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     };
 
     // Requests may be padded to test the path MTU; replies are not.
-    let length = (size_of::<UdpHdr>() + WORDS * 4) as u16;
-    let frame_length = size_of::<EthHdr>() + size_of::<F::Header>() + usize::from(length);
+    let udp_length = (size_of::<UdpHdr>() + WORDS * 4) as u16;
+    let frame_length = size_of::<EthHdr>() + size_of::<F::Header>() + usize::from(udp_length);
     if packet.resize_for_reply(claimed_length, frame_length.max(MIN_FRAME) as u64).is_none() {
         // The packet was shorter than its IP length, and may already have been trimmed.
         count::reason(Reason::Malformed);
@@ -110,25 +112,26 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let mut cursor = Cursor::new(packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    let head = cursor.take::<[Word; 2]>()?;
+    let udp_header = cursor.take::<[Word; 2]>()?;
     let body = cursor.take::<[Word; WORDS]>()?;
 
-    F::write(ip, own_address, requester, protocol::UDP, length);
+    F::write(ip, own_address, requester, protocol::UDP, udp_length);
     *body = answer.words();
-    let [s0, s1] = udp.dst;
-    let [d0, d1] = udp.src;
-    let [l0, l1] = length.to_be_bytes();
-    *head = [[s0, s1, d0, d1], [l0, l1, 0, 0]];
 
-    let pseudo = F::pseudo(own_address, requester, protocol::UDP, length);
-    let sum = head.iter().fold(pseudo, add_word);
+    let [s0, s1] = request_udp.dst;
+    let [d0, d1] = request_udp.src;
+    let [l0, l1] = udp_length.to_be_bytes();
+    *udp_header = [[s0, s1, d0, d1], [l0, l1, 0, 0]];
+
+    let pseudo = F::pseudo(own_address, requester, protocol::UDP, udp_length);
+    let sum = udp_header.iter().fold(pseudo, add_word);
     let sum = body.iter().fold(sum, add_word);
     let [c0, c1] = checksum::udp(sum.checksum()).to_ne_bytes();
-    *head = [[s0, s1, d0, d1], [l0, l1, c0, c1]];
+    *udp_header = [[s0, s1, d0, d1], [l0, l1, c0, c1]];
     count::reason(Reason::ProbeAnswered);
 
     let Some(hop) = hop else {
-        turn(ethernet);
+        swap_macs(ethernet);
         return Some(Verdict::done(Action::Transmit));
     };
 

@@ -3,7 +3,7 @@
 use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 
-use super::{Action, is_unicast, turn};
+use super::{Action, is_unicast, swap_macs};
 use crate::family::{Family, Payload, protocol};
 use crate::frame::{Cursor, Word};
 use crate::hook::Hook;
@@ -27,7 +27,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
         return None;
     };
 
-    let headers = cursor.offset(ctx) - size_of::<EthHdr>();
+    let ip_headers_length = cursor.offset(ctx) - size_of::<EthHdr>();
     let tcp = *cursor.take::<TcpHdr>()?;
     let client = F::source(ip);
     let vip = F::destination(ip);
@@ -41,22 +41,22 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let (sequence, acknowledgement, flags) = if tcp.ack() != 0 {
         (tcp.ack_seq, [0; 4], RST)
     } else {
-        let headers = headers as u32 + u32::from(tcp.doff()) * 4;
-        let payload_length = claimed_length.wrapping_sub(headers);
+        let headers_length = ip_headers_length as u32 + u32::from(tcp.doff()) * 4;
+        let payload_length = claimed_length.wrapping_sub(headers_length);
         let control_bits = u32::from(tcp.syn()) + u32::from(tcp.fin());
-        let next =
+        let segment_end =
             u32::from_be_bytes(tcp.seq).wrapping_add(payload_length).wrapping_add(control_bits);
-        ([0; 4], next.to_be_bytes(), RST | ACK)
+        ([0; 4], segment_end.to_be_bytes(), RST | ACK)
     };
 
-    let length = size_of::<EthHdr>() + size_of::<F::Header>() + size_of::<TcpHdr>();
-    packet.resize_for_reply(claimed_length, length.max(MIN_FRAME) as u64)?;
+    let frame_length = size_of::<EthHdr>() + size_of::<F::Header>() + size_of::<TcpHdr>();
+    packet.resize_for_reply(claimed_length, frame_length.max(MIN_FRAME) as u64)?;
     let mut cursor = Cursor::new(&mut packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let segment = cursor.take::<[Word; 5]>()?;
 
-    turn(ethernet);
+    swap_macs(ethernet);
     let length = size_of::<TcpHdr>() as u16;
     F::write(ip, vip, client, protocol::TCP, length);
 

@@ -80,16 +80,20 @@ fn local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
         return Some(endpoint);
     }
 
-    let origin = maps::in_place(F::half(), &reply)?;
-    let began = endpoint.seen();
-    if began != 0 && deliver::is_over(now, began) && deliver::is_over(now, origin.seen()) {
+    let reply_record = maps::in_place(F::half(), &reply)?;
+    let start_time = endpoint.seen();
+    if start_time != 0
+        && deliver::is_over(now, start_time)
+        && deliver::is_over(now, reply_record.seen())
+    {
         return None;
     }
 
-    let is_confirmed = origin.answer() != 0 || now.wrapping_sub(began) >= ONE_WAY_SECONDS;
+    let is_confirmed =
+        reply_record.answer() != 0 || now.wrapping_sub(start_time) >= ONE_WAY_SECONDS;
     if is_confirmed && budget::spend_confirmed(F::FLOW_GROUP) {
         // The datagram is delivered even if the insert fails.
-        record::confirm::<F>(flow, &mut endpoint, &reply, Some(origin));
+        record::confirm::<F>(flow, &mut endpoint, &reply, Some(reply_record));
     }
     Some(endpoint)
 }

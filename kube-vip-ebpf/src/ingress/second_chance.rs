@@ -16,7 +16,7 @@ use network_types::eth::EthHdr;
 use super::forward::{Target, is_address_of};
 use super::{
     Action, Chosen, Refusal, TunnelTarget, Verdict, balance, flooded, forward, is_for_other_host,
-    is_unicast, pick, transport, turn,
+    is_unicast, pick, swap_macs, transport,
 };
 use crate::family::{Family, Ports, V4, V6};
 use crate::frame::numbers;
@@ -114,6 +114,7 @@ fn forward_to_next<F: Family>(
 ) -> Option<Verdict> {
     // New flows ignore stray reports and slot history.
     let stray_node = if begins { NO_NODE } else { stray_node::<F>(ip, ports) };
+    // Without a report or a history, a local slot has no other candidate.
     if stray_node == NO_NODE && chosen.slot.node() == THIS_NODE && !chosen.slot.has_history() {
         return None;
     }
@@ -130,12 +131,14 @@ fn forward_to_next<F: Family>(
         Some(sender) => NODES.get(sender)?.rank,
         None => NO_RANK,
     };
+    // A host is a candidate if it is reachable and has not sent the packet.
     let candidate_rank =
         |node: u16| reachable_rank::<F>(ip, node).filter(|rank| *rank != sender_rank);
 
     // A packet directly from a client starts at the initial position.
     let position = chosen.position.unwrap_or(mark::entry(F::ttl(ip)));
     let stray_node = if candidate_rank(stray_node).is_some() { stray_node } else { NO_NODE };
+
     let (node, position) = match history::to_reporter(position, stray_node) {
         Some(next) => {
             count::reason(Reason::StrayLed);
@@ -224,7 +227,7 @@ pub(super) fn send_back<F: Family>(
     }
 
     // The sender's next hop may be on another link, where its reverse path filter would reject the client.
-    turn(ethernet);
+    swap_macs(ethernet);
     F::set_ttl(ctx, ip, mark::ttl(position));
     Some(Verdict::done(Action::Transmit))
 }

@@ -28,7 +28,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     else {
         return Some(Verdict::unknown(chosen));
     };
-    if let Err(verdict) = admit::<F>(&flow, &mut endpoint, &transport, chosen) {
+    if let Err(verdict) = promote_or_admit::<F>(&flow, &mut endpoint, &transport, chosen) {
         return Some(verdict);
     }
 
@@ -62,7 +62,7 @@ fn answered_by_slot<F: Family>(
 /// ACK always does: the client sends it before retrying when the backend mistook its SYN for an old connection's (RFC
 /// 9293 §3.10.7.3).
 #[inline(always)]
-fn admit<F: Family>(
+fn promote_or_admit<F: Family>(
     flow: &F::Tuple,
     endpoint: &mut F::Endpoint,
     transport: &Transport<'_>,

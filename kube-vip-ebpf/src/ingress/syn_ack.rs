@@ -7,7 +7,7 @@ use kube_vip_common::probe::WORDS;
 use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 
-use super::{Action, turn};
+use super::{Action, swap_macs};
 use crate::family::{Family, protocol};
 use crate::frame::{Cursor, Word};
 use crate::hook::Hook;
@@ -41,7 +41,7 @@ pub(super) fn send_astray<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Opti
     // The last router ends its TTL. On a link, a switch returns no frame to its port (IEEE 802.1Q §8.6.1).
     let router_count = DEFAULT_TTL.saturating_sub(F::ttl(ip));
     if router_count > 0 {
-        turn(ethernet);
+        swap_macs(ethernet);
     } else {
         ethernet.src_addr = ethernet.dst_addr;
     }

@@ -131,6 +131,7 @@ impl<'a> Transport<'a> {
         ports: Ports,
         header: &'a mut plain::Transport,
     ) -> Self {
+        // In 16-bit fields, UDP's checksum is the fourth and TCP's the ninth.
         let ([source, destination, _, udp_check, _, _, _, _, tcp_check, _], _) =
             header.as_chunks_mut()
         else {
@@ -190,7 +191,7 @@ impl<'a> Transport<'a> {
 
         let new = port.to_be_bytes();
         let old = core::mem::replace(self.destination, new);
-        self.update(ctx, change, Sum::default().remove(word(old)).add(word(new)));
+        self.update(ctx, change, Sum::default().remove(checksum_word(old)).add(checksum_word(new)));
     }
 
     /// Sets both ports. `change` is the checksum delta of the addresses.
@@ -200,10 +201,10 @@ impl<'a> Transport<'a> {
         let destination = destination.to_be_bytes();
 
         let ports_delta = Sum::default()
-            .remove(word(*self.source))
-            .add(word(source))
-            .remove(word(*self.destination))
-            .add(word(destination));
+            .remove(checksum_word(*self.source))
+            .add(checksum_word(source))
+            .remove(checksum_word(*self.destination))
+            .add(checksum_word(destination));
         self.update(ctx, change, ports_delta);
 
         *self.source = source;
@@ -214,7 +215,11 @@ impl<'a> Transport<'a> {
     pub(super) fn set_source(&mut self, ctx: impl Hook, port: u16) {
         let new = port.to_be_bytes();
         let old = core::mem::replace(self.source, new);
-        self.update(ctx, Sum::default(), Sum::default().remove(word(old)).add(word(new)));
+        self.update(
+            ctx,
+            Sum::default(),
+            Sum::default().remove(checksum_word(old)).add(checksum_word(new)),
+        );
     }
 
     /// Applies the address and port deltas to the checksum.
@@ -236,6 +241,6 @@ impl<'a> Transport<'a> {
 
 /// Converts two bytes to a checksum operand.
 #[inline(always)]
-fn word(bytes: [u8; 2]) -> u32 {
+fn checksum_word(bytes: [u8; 2]) -> u32 {
     u16::from_ne_bytes(bytes).into()
 }

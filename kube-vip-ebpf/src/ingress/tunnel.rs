@@ -79,14 +79,14 @@ fn handle<F: Family>(
 /// The length of the IP packet, or of its longest segment if it is a GSO packet.
 #[inline(always)]
 fn wire_length<F: Family>(ctx: impl Hook, ip: &F::Header, mut cursor: Cursor<'_>) -> Option<u32> {
-    let payload = ctx.segment_size();
-    if payload == 0 {
+    let segment_size = ctx.segment_size();
+    if segment_size == 0 {
         return Some(F::length(ip));
     }
 
-    let transport = match F::payload(ctx, ip, &mut cursor).protocol()? {
+    let transport_header_length = match F::payload(ctx, ip, &mut cursor).protocol()? {
         protocol::TCP => usize::from(cursor.peek::<TcpHdr>()?.doff()) * 4,
         _ => size_of::<UdpHdr>(),
     };
-    Some((cursor.offset(ctx) - size_of::<EthHdr>() + transport) as u32 + payload)
+    Some((cursor.offset(ctx) - size_of::<EthHdr>() + transport_header_length) as u32 + segment_size)
 }

@@ -42,9 +42,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     }
 
     let payload = PackedPayload::from(F::payload(ctx, ip, &mut cursor));
-    let mut is_direct = false;
+    let mut is_for_backend = false;
     let mut may_be_tcp_probe = false;
-    let mut opens = false;
+    let mut opens_connection = false;
     if let Some(protocol @ (protocol::TCP | protocol::UDP | protocol::SCTP)) =
         payload.payload().protocol()
         && let Some(transport) = transport::parse(&mut cursor, protocol)
@@ -55,8 +55,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
             }
             may_be_tcp_probe = true;
         }
-        opens = transport.opens;
-        is_direct = vip.flags & SERVED != 0 && is_backend::<F>(ip, transport.ports.destination);
+        opens_connection = transport.opens;
+        is_for_backend =
+            vip.flags & SERVED != 0 && is_backend::<F>(ip, transport.ports.destination);
     }
 
     let from_agent = agent::position::<F>(ethernet, ip).is_some();
@@ -71,7 +72,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
 
     // The address is neither a VIP nor a Service address.
     if vip.flags & (VIRTUAL | GUARDED) == 0 {
-        if is_direct {
+        if is_for_backend {
             return Verdict::DIRECT;
         }
         return if may_be_tcp_probe { Verdict::PROBE } else { Verdict::done(Action::Next) };
@@ -84,11 +85,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
 
     if vip.flags & HELD == 0 {
         // A retry may succeed in a moment, whereas a reset would be final.
-        if may_return(vip) || (opens && has_moved(vip)) {
+        if may_regain_address(vip) || (opens_connection && has_moved(vip)) {
             count::reason(Reason::Unsettled);
             return Verdict::done(Action::Drop);
         }
-        return not_held::<F>(ethernet, payload.payload());
+        return reject_not_held::<F>(ethernet, payload.payload());
     }
     if vip.flags & GUARDED != 0 {
         return Verdict::GUARDED;
@@ -113,7 +114,7 @@ fn is_probe(port: u16) -> bool {
 /// Whether this host may be about to hold the address again, as after its agent's restart. Its kernel then still has
 /// the connections, which a reset would end.
 #[inline(always)]
-fn may_return(vip: &Vip) -> bool {
+fn may_regain_address(vip: &Vip) -> bool {
     let has_other_owner = match vip.owner {
         // Without an election, the owner is never known.
         0 => SETTINGS
@@ -135,7 +136,7 @@ fn has_moved(vip: &Vip) -> bool {
 
 /// Rejects a packet for a VIP that is not a local address, which the kernel would route out again.
 #[inline(always)]
-fn not_held<F: Family>(ethernet: &EthHdr, payload: Payload) -> Verdict {
+fn reject_not_held<F: Family>(ethernet: &EthHdr, payload: Payload) -> Verdict {
     let reason = match payload {
         Payload::Malformed => Reason::Malformed,
         Payload::LaterFragment => Reason::Fragment,

@@ -62,9 +62,9 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     };
 
     // The old IP header stays where it is and becomes the quotation.
-    let room = size_of::<F::Header>() + HEADER * 4;
+    let new_headers_length = size_of::<F::Header>() + HEADER * 4;
     packet.resize_for_reply(claimed_length, (size_of::<EthHdr>() + quoted_words * 4) as u64)?;
-    packet.adjust_head(Headroom::Bytes(room as i32))?;
+    packet.adjust_head(Headroom::Bytes(new_headers_length as i32))?;
 
     let mut cursor = Cursor::new(&mut packet);
     let reply = cursor.take::<EthHdr>()?;
@@ -76,18 +76,19 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
         src_addr: ethernet.dst_addr,
         ether_type: ethernet.ether_type,
     };
-    let length = ((HEADER + quoted_words) * 4) as u16;
-    F::write(ip, vip, client, F::ICMP, length);
+    let icmp_length = ((HEADER + quoted_words) * 4) as u16;
+    F::write(ip, vip, client, F::ICMP, icmp_length);
 
     // ICMPv6 covers the pseudo-header (RFC 4443 §2.3), ICMP does not.
     let mut sum = if F::ICMP == protocol::ICMPV6 {
-        F::pseudo(vip, client, F::ICMP, length)
+        F::pseudo(vip, client, F::ICMP, icmp_length)
     } else {
         Default::default()
     };
-    let [m0, m1] = mtu.to_be_bytes();
-    sum =
-        sum.add(u16::from_ne_bytes(type_and_code).into()).add(u16::from_ne_bytes([m0, m1]).into());
+    let [mtu_high, mtu_low] = mtu.to_be_bytes();
+    sum = sum
+        .add(u16::from_ne_bytes(type_and_code).into())
+        .add(u16::from_ne_bytes([mtu_high, mtu_low]).into());
     // The verifier needs a constant bound.
     for index in 0..MAX_QUOTED_WORDS {
         if index == quoted_words {
@@ -98,6 +99,6 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
 
     let [c0, c1] = sum.checksum().to_ne_bytes();
     // The 16-bit MTU field of ICMP coincides with the low half of the 32-bit field of ICMPv6.
-    *icmp = [[type_and_code[0], type_and_code[1], c0, c1], [0, 0, m0, m1]];
+    *icmp = [[type_and_code[0], type_and_code[1], c0, c1], [0, 0, mtu_high, mtu_low]];
     Some(Action::Transmit)
 }

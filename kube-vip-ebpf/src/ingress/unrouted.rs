@@ -78,8 +78,9 @@ fn handle<F: Family>(
     } else if !is_new || !is_returned(ethernet, chosen) {
         return None;
     } else {
-        let [high, low, rest] = F::frontend_key(F::destination(ip), ports);
-        let server = if lacks_route::<F>(ip) { NO_SERVER } else { own_server(high, low, rest) };
+        let [key_high, key_low, key_port] = F::frontend_key(F::destination(ip), ports);
+        let server =
+            if lacks_route::<F>(ip) { NO_SERVER } else { own_server(key_high, key_low, key_port) };
         match server {
             SERVICE_PROXY => return Some(Verdict::proxy(chosen)),
             LOCAL_BACKEND => return None,
@@ -121,16 +122,16 @@ fn return_position<F: Family>(
         return (visit::rank(reporter) == visit::rank(sender)).then_some(RETURNED);
     }
 
-    let [high, low, rest] = F::frontend_key(F::destination(ip), ports);
+    let [key_high, key_low, key_port] = F::frontend_key(F::destination(ip), ports);
     if !lacks_route::<F>(ip) {
         // The connection may have begun before this host got its route.
-        let may_be_proxied = !is_new && has_returned_flows(high, low, rest) != 0;
+        let may_be_proxied = !is_new && has_returned_flows(key_high, key_low, key_port) != 0;
         return may_be_proxied.then_some(RETURNED);
     }
 
     let [client_high, client_low] = numbers(&F::address(F::source(ip)).octets);
     // Tell the agent, and `has_returned_flows`, that this frontend has such a client.
-    core::hint::black_box(note_unrouted(high, low, rest, client_high, client_low));
+    core::hint::black_box(note_unrouted(key_high, key_low, key_port, client_high, client_low));
     Some(RETURNED)
 }
 
@@ -171,8 +172,8 @@ fn leave_to_proxy<F: Family>(
 
     F::set_ttl(ctx, ip, DELIVERED_TTL);
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    let mut unchanged = F::endpoint(F::destination(ip), ports.destination, NO_BACKEND);
-    if netfilter::begin::<F>(&flow, &mut unchanged).is_none() {
+    let mut proxy_endpoint = F::endpoint(F::destination(ip), ports.destination, NO_BACKEND);
+    if netfilter::begin::<F>(&flow, &mut proxy_endpoint).is_none() {
         count::reason(Reason::FlowTableFull);
         return None;
     }

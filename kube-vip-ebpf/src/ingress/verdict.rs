@@ -157,8 +157,8 @@ impl Verdict {
 
     /// The source port collides with another flow to the same backend; holds the number of failed search rounds.
     #[inline(always)]
-    pub const fn client_port(chosen: Chosen, turn: u8) -> Self {
-        Self::new(CLIENT_PORT | chosen.pack() | (turn as u64) << TURN)
+    pub const fn client_port(chosen: Chosen, round: u8) -> Self {
+        Self::new(CLIENT_PORT | chosen.pack() | (round as u64) << TURN)
     }
 
     /// The backend is reached by NAT.
@@ -187,8 +187,8 @@ impl Verdict {
 
     /// A new NAT flow needs a source port; holds the number of failed search rounds.
     #[inline(always)]
-    pub const fn nat_port(chosen: Chosen, turn: u8) -> Self {
-        Self::new(NAT_PORT | chosen.pack() | (turn as u64) << TURN)
+    pub const fn nat_port(chosen: Chosen, round: u8) -> Self {
+        Self::new(NAT_PORT | chosen.pack() | (round as u64) << TURN)
     }
 
     /// A new NAT flow was allocated this source port.
@@ -241,9 +241,9 @@ impl Verdict {
 
     /// The search round in a packed `nat_port` or `client_port`.
     #[inline(always)]
-    pub(super) const fn turn(word: u64) -> u8 {
-        let turn = (word >> TURN) as u16;
-        if turn < MIN_PORT { turn as u8 } else { 0 }
+    pub(super) const fn round(word: u64) -> u8 {
+        let round = (word >> TURN) as u16;
+        if round < MIN_PORT { round as u8 } else { 0 }
     }
 
     /// The former port in a packed `nat_port`, or else `default`.

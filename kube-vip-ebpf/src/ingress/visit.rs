@@ -147,22 +147,22 @@ fn next_visit<F: Family>(
         return Step::STAY;
     };
     let hash = balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
-    let position = if chosen.is_second_chance() { SECOND_VISIT } else { FIRST_VISIT };
+    let visit_position = if chosen.is_second_chance() { SECOND_VISIT } else { FIRST_VISIT };
 
     // This is another host only while the sender's table differs.
     let slot_node =
         if chosen.from_agent() { maps::node_index(chosen.slot) as u16 } else { NO_NODE };
     if can_visit::<F>(ip, slot_node, NO_RANK) && !pick::local(frontend, hash).is_some() {
         // No flow can start here, so that host continues as if this one had returned the datagram.
-        return Step::to(slot_node, position - 1);
+        return Step::to(slot_node, visit_position - 1);
     }
 
     let reporter = reporter::<F>(ip, ports);
     if can_visit::<F>(ip, reporter, visited_rank) {
-        return Step::to_reporter(reporter, position);
+        return Step::to_reporter(reporter, visit_position);
     }
     if can_visit::<F>(ip, slot_node, visited_rank) {
-        return Step::to(slot_node, position);
+        return Step::to(slot_node, visit_position);
     }
 
     if !chosen.slot.has_history() || !searches_history(frontend, chosen, needs_nat) {
@@ -174,7 +174,7 @@ fn next_visit<F: Family>(
     let hashed_node = if needs_nat { NO_NODE } else { pick::node(frontend, hash) };
     for node in [hashed_node, a, b, c, d] {
         if can_visit::<F>(ip, node, visited_rank) {
-            return Step::to(node, position);
+            return Step::to(node, visit_position);
         }
     }
     Step::STAY

@@ -61,14 +61,14 @@ fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
         return None;
     }
 
-    packet.adjust_head(Headroom::Bytes(-length(inner)))?;
+    packet.adjust_head(Headroom::Bytes(-tags_length(inner)))?;
     *Cursor::new(packet).take::<Addresses>()? = addresses;
     Some(u64::from(outer) | u64::from(inner) << 32)
 }
 
 /// Length of the tags, given the inner one or 0.
 #[inline(always)]
-const fn length(inner: u32) -> i32 {
+const fn tags_length(inner: u32) -> i32 {
     (if inner == 0 { size_of::<Word>() } else { 2 * size_of::<Word>() }) as i32
 }
 
@@ -115,12 +115,13 @@ pub fn push(packet: &mut Packet<'_, impl Hook>, tags: Tags, action: u32) -> u32 
     }
 }
 
+/// Inserts one or two tags after the MAC addresses. `None` if the frame cannot grow.
 #[inline(always)]
 fn push_onto(packet: &mut Packet<'_, impl Hook>, tags: Tags) -> Option<()> {
     let addresses = *Cursor::new(packet).take::<Addresses>()?;
     let outer = tags as u32;
     let inner = (tags >> 32) as u32;
-    packet.adjust_head(Headroom::Bytes(length(inner)))?;
+    packet.adjust_head(Headroom::Bytes(tags_length(inner)))?;
 
     let mut cursor = Cursor::new(packet);
     *cursor.take::<Addresses>()? = addresses;

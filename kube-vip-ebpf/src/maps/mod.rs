@@ -552,6 +552,8 @@ pub fn admits(client: &Client, interval: u32) -> bool {
     if let Some(is_taken) = change(&RATES_REF, client, take) {
         return is_taken;
     }
+
+    // The client has no bucket yet.
     let Some(first_allowance) = Allowance::default().take(now, interval) else {
         return false;
     };
