@@ -117,8 +117,14 @@ fn other_managers(object: Object, own: &str) -> Vec<String> {
     let mut managers = object.metadata.managed_fields;
     managers.retain(|entry| entry.manager != own && !entry.manager.is_empty());
     managers.sort_by(|one, other| other.time.cmp(&one.time));
-    let mut names: Vec<String> = managers.into_iter().map(|entry| entry.manager).collect();
-    names.dedup();
+
+    // A manager has an entry for each operation and subresource.
+    let mut names = Vec::new();
+    for entry in managers {
+        if !names.contains(&entry.manager) {
+            names.push(entry.manager);
+        }
+    }
     names.truncate(MAX_MANAGERS);
     names
 }
@@ -137,6 +143,7 @@ mod tests {
             { "manager": "kubectl", "time": "2026-11-01T00:00:00Z", "fieldsV1": { "f:spec": {} } },
             { "manager": "gitops", "time": "2026-11-02T00:00:00Z" },
             { "manager": "kube-vip:main", "time": "2026-11-03T00:00:00Z" },
+            { "manager": "gitops", "time": "2026-10-01T00:00:00Z", "subresource": "status" },
             { "manager": null, "time": null },
         ]);
         assert_eq!(other_managers(object(fields).unwrap(), "kube-vip:main"), ["gitops", "kubectl"]);
